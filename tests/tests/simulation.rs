@@ -2,7 +2,7 @@
 
 use windlass_common::plan::{Mode, StalenessScaling};
 use windlass_common::wire::Stop;
-use windlass_tests::cluster::{constant, fedavg, local};
+use windlass_tests::cluster::{Entry, constant, fedavg, local};
 use windlass_tests::seeds::{all_seeds, seeds};
 use windlass_tests::sim::{Config, Counts, Launcher, kind, play, verified};
 
@@ -66,6 +66,16 @@ fn a_training_that_diverges_ends_by_name() {
         let Stop::Failed { reason } = verified(&config, false).run.stop else { panic!("{config} completes") };
         assert!(reason.ends_with("the training diverged"), "{config}: {reason}");
     }
+}
+
+#[test]
+fn a_worker_may_join_again_between_the_cut_of_a_checkpoint_and_its_residuals() {
+    let run = verified(&Config::drawn(215_202_924), false).run;
+    let is_it = |entry: &Entry| matches!(entry, Entry::RejoinedAfterCut(_));
+    assert!(
+        run.histories[0].entries().iter().any(is_it),
+        "the seed draws another run: find one that shows it"
+    );
 }
 
 #[test]

@@ -171,7 +171,7 @@ fn waits(history: &History, bound: u64, run_is_elastic: bool) -> usize {
                 handed.clear();
                 started = false;
             }
-            Entry::Image(_) | Entry::Taken(_) | Entry::Replicated { .. } => {}
+            Entry::Image(_) | Entry::RejoinedAfterCut(_) | Entry::Taken(_) | Entry::Replicated { .. } => {}
             Entry::Members { came, went } => {
                 present.retain(|worker| !went.contains(worker));
                 if run_is_elastic {

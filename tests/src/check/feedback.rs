@@ -54,6 +54,10 @@ pub(super) fn verify(run: &Run) -> Counts {
                     again.chain(went.iter().copied()).for_each(|w| *lives.entry(w).or_default() += 1);
                     continue;
                 }
+                Entry::RejoinedAfterCut(workers) if is_round(run) => {
+                    workers.iter().for_each(|w| *lives.entry(*w).or_default() += 1);
+                    continue;
+                }
                 Entry::Record(record) if matches!(record.outcome, Outcome::Applied { .. }) => record,
                 _ => continue,
             };

@@ -123,6 +123,7 @@ pub(super) fn verify(plan: &Plan, shard: usize, history: &History) {
                 ledger.image = Some(kept.as_ref());
                 group.is_after_image = true;
             }
+            Entry::RejoinedAfterCut(_) => {}
             Entry::Taken(_) => {
                 // The outcome is recorded before this, unless the checkpoint has failed.
                 if !group.is_after_image {

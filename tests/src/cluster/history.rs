@@ -48,6 +48,9 @@ pub enum Entry {
     },
     /// The state of the shard when it took its part of a checkpoint that is complete by now.
     Image(Box<Kept>),
+    /// These workers joined again after the cut at which this history ends, and before the checkpoint had their
+    /// residuals.
+    RejoinedAfterCut(Vec<WorkerId>),
     /// The shard has taken its part of this checkpoint.
     Taken(u64),
     /// An entry of the replication log was sent to the standby.
@@ -146,6 +149,8 @@ pub struct History {
     sessions: BTreeMap<SessionId, WorkerId>,
     /// For each checkpoint that is not complete, the place of the shard's part in the entries.
     taken: BTreeMap<u64, usize>,
+    /// For each complete checkpoint, the workers that joined while its residuals were collected.
+    rejoined: BTreeMap<(Lineage, u64), Vec<WorkerId>>,
 }
 
 impl History {
@@ -203,10 +208,13 @@ impl History {
                 }
                 Effect::Image { checkpoint, image } => {
                     let kept = Entry::Image(Box::new(Kept::of((self.lineage, *checkpoint), image)));
-                    match self.taken.remove(checkpoint) {
-                        Some(at) => self.entries.insert(at, kept),
-                        None => self.entries.push(kept),
-                    }
+                    let cut = self.taken.remove(checkpoint).unwrap_or(self.entries.len());
+                    let came = self.entries[cut..].iter().flat_map(|entry| match entry {
+                        Entry::Members { came, .. } => came.as_slice(),
+                        _ => &[],
+                    });
+                    self.rejoined.insert((self.lineage, *checkpoint), came.map(|m| m.worker).collect());
+                    self.entries.insert(cut, kept);
                 }
                 Effect::Report(Report::Taken { checkpoint }) => {
                     self.taken = BTreeMap::from([(*checkpoint, self.entries.len())]);
@@ -230,7 +238,11 @@ impl History {
         let Some(checkpoint) = checkpoint else { return Self::default() };
         let is_it = |entry: &Entry| matches!(entry, Entry::Image(kept) if kept.checkpoint == checkpoint);
         let at = self.entries.iter().position(is_it).expect("a shard goes on from what it has taken");
-        self.cut_at(at + 1)
+        let mut history = self.cut_at(at + 1);
+        if let Some(workers) = self.rejoined.get(&checkpoint).filter(|workers| !workers.is_empty()) {
+            history.entries.insert(at, Entry::RejoinedAfterCut(workers.clone()));
+        }
+        history
     }
 
     /// The shard is restored to its state at the end of this history. A held push is void if a later push of
