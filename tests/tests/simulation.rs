@@ -1,7 +1,10 @@
 //! Plays whole clusters that seeds draw, with everything that goes wrong in them, and verifies each.
 
+use windlass_common::ids::Step;
 use windlass_common::plan::{Mode, StalenessScaling};
 use windlass_common::wire::Stop;
+use windlass_ps_core::coordinator::{Restore, RunState};
+use windlass_ps_core::shard::ShardState;
 use windlass_tests::cluster::{Entry, constant, fedavg, local};
 use windlass_tests::seeds::{all_seeds, seeds};
 use windlass_tests::sim::{Config, Counts, Launcher, kind, play, verified};
@@ -76,6 +79,21 @@ fn a_worker_may_join_again_between_the_cut_of_a_checkpoint_and_its_residuals() {
         run.histories[0].entries().iter().any(is_it),
         "the seed draws another run: find one that shows it"
     );
+}
+
+#[test]
+fn a_run_goes_on_with_the_step_that_its_shards_have_open() {
+    // The coordinator has closed step 4 after the end, which the shards have ignored.
+    let state = RunState { open: Step(5), ..RunState::default() };
+    let shard = ShardState { open: Step(4), ..ShardState::default() };
+    assert_eq!(Restore::new(1, state, &[shard], 2).state.open, Step(4));
+    // A worker joins after the end, and server 0 dies before it has the result.
+    assert_eq!(verified(&Config::drawn(216_010_361), false).run.stop, Stop::Completed);
+}
+
+#[test]
+fn who_was_told_of_the_end_trains_again_on_copies_of_a_run_that_went_back() {
+    assert_eq!(verified(&Config::drawn(216_239_057), false).run.stop, Stop::Completed);
 }
 
 #[test]

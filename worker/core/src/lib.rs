@@ -340,8 +340,9 @@ impl Worker {
             (link.taken, link.keep) = (None, None);
         }
         (self.taken, self.given, self.resume) = (None, None, None);
-        // Who was told of an end is needed again if the run has gone back before that.
-        self.is_done &= !self.finished || from_copies;
+        // Who was told of an end is needed again if the run has gone back before that. Copies may be of a
+        // lineage that went back while this worker was away, so that only the shards can tell.
+        self.is_done &= !self.finished;
         (self.is_ready, self.is_void, self.finished) = (false, true, false);
         let last = std::mem::replace(&mut self.next, next);
         let pushed = self.in_flight.take().or(self.held.take());

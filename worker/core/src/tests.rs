@@ -410,3 +410,17 @@ fn in_a_round_every_shard_is_given_what_was_left_out_of_a_late_push_or_none_is()
     reply(&mut worker, 1, late());
     assert_eq!(reply(&mut worker, 1, keep(0, 1)), [gives(1, ResidualVersion::GoneOn)], "shard 0 lacks it");
 }
+
+#[test]
+fn who_was_told_of_the_end_asks_again_in_each_new_lineage() {
+    for from_copies in [false, true] {
+        let mut worker = ready();
+        handle(&mut worker, Event::Pull);
+        reply(&mut worker, 0, Reply::Finished);
+        reply(&mut worker, 1, Reply::Finished);
+        handle(&mut worker, Event::Result);
+        let pull = Some(Pull { step: Step(0), have: None });
+        let effects = handle(&mut worker, restored(next(0, 0), from_copies));
+        assert_eq!(effects, [0, 1].map(|shard| Effect::Send { shard, push: None, pull }));
+    }
+}

@@ -152,6 +152,10 @@ impl Restore {
         if let Some(first) = shards.first() {
             state.steps = first.version.0;
         }
+        // Shards that have reached the goal ignore a step that the coordinator still closes.
+        if let Some(open) = shards.iter().map(|shard| shard.open).max() {
+            state.open = state.open.min(open);
+        }
         let checkpoint = Some(checkpoint);
         Self { checkpoint, members, slowest, ..Self::from_the_beginning(state, next) }
     }
@@ -376,6 +380,8 @@ impl Coordinator {
     fn close_if_due(&mut self, now: Time, out: &mut Vec<Effect>) {
         let cohort = match &self.rounds {
             Some(rounds) => rounds.verdict(now, |id| self.workers.get(&id).is_none_or(|w| !w.is_active())),
+            // The shards have been told that the training is over.
+            None if self.all_done => None,
             None => self.closing.verdict(|| !self.ready().is_empty()),
         };
         if let Some(cohort) = cohort {
