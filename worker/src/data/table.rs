@@ -174,7 +174,7 @@ impl Table {
             if examples * width as u64 * 4 > BYTES_MAX {
                 return Err(DataError::TooLarge { file: file.to_owned() }.into());
             }
-            if row.as_slice().contains(&b'\n') {
+            if has_open_quote(&row, separator, named) {
                 return Err(DataError::OpenQuote { file: file.to_owned(), line }.into());
             }
             let start = table.values.len();
@@ -308,6 +308,15 @@ impl Table {
             names: words.sorted().into_iter().map(str::to_owned).collect(),
         }))
     }
+}
+
+/// Whether a quote has taken in the rows after it, up to the end of the file or another stray quote. A cell may have
+/// line breaks, but not together with the separators of a whole row.
+fn has_open_quote(row: &ByteRecord, separator: u8, columns: usize) -> bool {
+    let holds_a_row =
+        |cell: &[u8]| cell.contains(&b'\n') && cell.split(|&byte| byte == separator).count() >= columns;
+    let cells = row.as_slice();
+    cells.contains(&b'\n') && (cells.ends_with(b"\n") || row.len() < columns || row.iter().any(holds_a_row))
 }
 
 /// The line on which a row begins, after it has been read. Lines are counted up to the end of the row.

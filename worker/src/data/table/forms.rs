@@ -205,3 +205,12 @@ fn a_schema_names_classes_and_columns() {
     );
     assert!(error("a,label\n1,x\n1,x\n").ends_with("has no column b, which the plan has"));
 }
+
+#[test]
+fn a_cell_may_have_line_breaks_and_no_rows() {
+    let broken = loaded(plain().replace("setosa", "\"Iris,\r\nsetosa\"")).unwrap();
+    assert!(broken.names.classes.contains(&"Iris,\nsetosa".to_owned()));
+    assert_eq!(broken.train.len() + broken.test.len(), ROWS.len());
+    let stray = loaded(plain().replace("setosa", "\"setosa")).unwrap_err().to_string();
+    assert!(stray.ends_with("line 2: a quote that begins here is not closed on this line"), "{stray}");
+}
