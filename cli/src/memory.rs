@@ -72,7 +72,7 @@ fn on_server(plan: &Plan, model: u64) -> u64 {
         Mode::Async { .. } | Mode::Ssp { .. } if plan.mode.compensation().is_some() => 2 * workers + 2,
         Mode::Async { .. } | Mode::Ssp { .. } => workers + 2,
     };
-    let pulls = if let Codec::TopK { .. } = plan.codecs.pull { 3 } else { 0 };
+    let pulls = if let Codec::TopK { .. } | Codec::Int4 = plan.codecs.pull { 3 } else { 0 };
     let room = (SNAPSHOT_BYTES / model.max(1)).clamp(SNAPSHOTS_MIN, SNAPSHOTS_MAX);
     let evaluations = (plan.goal().total() / plan.training.evaluate_every.max(1) + 1).min(room);
     values + residuals + pushes + pulls + evaluations

@@ -32,7 +32,7 @@ pub enum Codec {
     /// The sufficient factors of the gradient of a layer's weight, if they are smaller; other values as they
     /// are.
     Factors,
-    /// Half a byte for each value and a scale for each 64.
+    /// Half a byte for each value and a scale for each 64. Of pulled values, for how they have changed.
     Int4,
 }
 
@@ -94,10 +94,10 @@ impl Codec {
     }
 
     /// Each codec that values can be pulled in once; top-k with a share of 2 %.
-    pub fn for_pulls() -> [Self; 5] {
+    pub fn for_pulls() -> [Self; 6] {
         let share = Share(Share::ALL / 50);
         let int8 = Self::Int8 { rounding: Rounding::Nearest };
-        [Self::F32, Self::Bf16, Self::F16, int8, Self::TopK { share }]
+        [Self::F32, Self::Bf16, Self::F16, int8, Self::TopK { share }, Self::Int4]
     }
 
     /// Whether the decoded values differ so much from the original ones in the mean that training converges

@@ -2,9 +2,9 @@
 
 use super::federated::{number, whole};
 use super::{
-    BATCH_MAX, CLIENTS_MAX, COHORT_MAX, COMPENSATED_MAX, Clients, HELD_BYTES_MAX, Hosting, KEEP_MAX,
-    LEFT_OUT_BYTES_MAX, Membership, Mode, Model, OWN_MODEL, Partition, Plan, PlanError, SERVERS_MAX,
-    SHARDS_PER_SERVER_MAX, Sampler, UpdateRule, WORKERS_MAX,
+    BATCH_MAX, CLIENTS_MAX, COHORT_MAX, COMPENSATED_MAX, Clients, HELD_BYTES_MAX, Hosting, KEEP_ALL,
+    KEEP_MAX, LEFT_OUT_BYTES_MAX, Membership, Mode, Model, OWN_MODEL, Partition, Plan, PlanError,
+    SERVERS_MAX, SHARDS_PER_SERVER_MAX, Sampler, UpdateRule, WORKERS_MAX,
 };
 use crate::codec::Codec;
 use crate::optimizer::Optimizer;
@@ -36,7 +36,9 @@ impl Plan {
         if let Membership::Elastic { workers_max } = cluster.membership {
             whole("--workers-max", workers_max.into(), cluster.workers.into(), WORKERS_MAX.into())?;
         }
-        whole("--keep", self.checkpoints.keep.into(), 1, KEEP_MAX.into())?;
+        if self.checkpoints.keep != KEEP_ALL {
+            whole("--keep", self.checkpoints.keep.into(), 1, KEEP_MAX.into())?;
+        }
         whole("--batch", training.batch.into(), 1, BATCH_MAX.into())?;
         whole("--compute-threads", training.compute_threads.into(), 1, 1024)?;
         whole("--evaluate-every", training.evaluate_every, 1, i64::MAX as u64)?;

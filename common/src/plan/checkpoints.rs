@@ -9,6 +9,8 @@ use crate::text::written_as_text;
 
 /// Most checkpoints that a plan keeps.
 pub const KEEP_MAX: u32 = 1000;
+/// In place of a number: every checkpoint stays, and the model at every evaluation point. A plan writes `"all"`.
+pub const KEEP_ALL: u32 = u32::MAX;
 /// Longest time between two checkpoints, in seconds.
 pub const EVERY_SECONDS_MAX: u64 = 7 * 86_400;
 
@@ -18,8 +20,30 @@ pub const EVERY_SECONDS_MAX: u64 = 7 * 86_400;
 pub struct Checkpoints {
     /// How often.
     pub every: Every,
-    /// The number of newest checkpoints that are kept. Older ones are removed.
+    /// The number of newest checkpoints that are kept, or [`KEEP_ALL`]. Older ones are removed.
+    #[serde(serialize_with = "write_keep", deserialize_with = "read_keep")]
     pub keep: u32,
+}
+
+/// How many checkpoints are kept, as a plan writes it.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "lowercase", expecting = "keep is a number of checkpoints, or \"all\"")]
+enum Keep {
+    All,
+    #[serde(untagged)]
+    Newest(u32),
+}
+
+fn write_keep<S: serde::Serializer>(keep: &u32, serializer: S) -> Result<S::Ok, S::Error> {
+    let keep = if *keep == KEEP_ALL { Keep::All } else { Keep::Newest(*keep) };
+    keep.serialize(serializer)
+}
+
+fn read_keep<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> {
+    Ok(match Keep::deserialize(deserializer)? {
+        Keep::All => KEEP_ALL,
+        Keep::Newest(count) => count,
+    })
 }
 
 impl Default for Checkpoints {

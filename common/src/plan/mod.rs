@@ -12,7 +12,7 @@ mod schema;
 
 use serde::{Deserialize, Serialize};
 
-pub use checkpoints::{Checkpoints, EVERY_SECONDS_MAX, Every, EveryError, KEEP_MAX};
+pub use checkpoints::{Checkpoints, EVERY_SECONDS_MAX, Every, EveryError, KEEP_ALL, KEEP_MAX};
 pub use cluster::{Cluster, LEASE_S, STALL_DEADLINE_S};
 pub use federated::{
     CLIENTS_MAX, COHORT_MAX, Fedavg, Hosting, LocalWork, ROUNDS_MAX, Sampler, StragglerWork, Weights,
@@ -210,6 +210,11 @@ pub struct Codecs {
 }
 
 impl Codecs {
+    /// The codec of the values for a step. The result comes without loss, since workers score and save it.
+    pub fn of_pull(self, step: Step) -> Codec {
+        if step == Step::RESULT { Codec::F32 } else { self.pull }
+    }
+
     fn is_default(&self) -> bool {
         *self == Self::default()
     }
@@ -218,7 +223,7 @@ impl Codecs {
         if self.pull.is_for_values_alone() || Patch::of(self.pull).is_some() {
             return Ok(());
         }
-        let possible = "f32, bf16, f16, int8 and topk from 1.5625%, one of 64 values, are possible";
+        let possible = "f32, bf16, f16, int8, int4 and topk from 1.5625%, one of 64 values, are possible";
         PlanError::range("--pull-codec", self.pull, possible)
     }
 }

@@ -110,6 +110,7 @@ fn what_is_evaluated_midway_is_read_whatever_workers_are_sent() {
 fn the_same_bits_on_one_two_and_five_shards() {
     let folder = tempfile::tempdir().unwrap();
     for (mode, push, pull) in [
+        ("sync", "int4", "int4"),
         ("sync", "bf16", "int8"),
         ("sync", "int8", "bf16"),
         ("sync", "int8-stochastic", "f16"),
@@ -214,7 +215,7 @@ fn a_codec_that_there_is_not_is_refused() {
     refused(&["--push-codec", "topk:0"], &["share"]);
     let own = ["--push-codec", "factors", "--partition", "own", "--workers", "2", "--clients", "2"];
     refused(&own, &["--push-codec is factors", "no example leaves its worker"]);
-    let possible = "f32, bf16, f16, int8 and topk from 1.5625%, one of 64 values, are possible";
+    let possible = "f32, bf16, f16, int8, int4 and topk from 1.5625%, one of 64 values, are possible";
     refused(&["--pull-codec", "sign"], &["--pull-codec is sign", possible]);
     refused(&["--pull-codec", "topk:1%"], &["--pull-codec is topk:1%", possible]);
 }

@@ -1,12 +1,13 @@
 //! Computes the references that workers have when values are sent as patches, in the most obvious way.
 
 use std::cell::RefCell;
+use std::ops::Range;
 
 use windlass_common::codec::Codec;
 
 /// Whether values are sent as patches to a reference.
 pub(super) fn are_kept(pull: Codec) -> bool {
-    matches!(pull, Codec::TopK { .. })
+    matches!(pull, Codec::TopK { .. } | Codec::Int4)
 }
 
 /// The references that workers have of one shard, version by version.
@@ -28,44 +29,67 @@ impl References {
     /// The values that workers compute on at a version, before they are encoded if they are not sent as
     /// patches.
     pub(super) fn at(&self, versions: &[Vec<f32>], version: usize) -> Vec<f32> {
-        let Codec::TopK { share } = self.pull else { return versions[version].clone() };
+        if !are_kept(self.pull) {
+            return versions[version].clone();
+        }
         let mut made = self.made.borrow_mut();
         while made.len() <= version {
             let mut next = made.last().unwrap_or(&versions[0]).clone();
-            if !made.is_empty() {
-                self.follow(share.in_millionths().into(), &versions[made.len()], &mut next);
+            match self.pull {
+                _ if made.is_empty() => {}
+                Codec::TopK { share } => {
+                    self.follow(share.in_millionths().into(), &versions[made.len()], &mut next)
+                }
+                _ => self.follow_in_steps(&versions[made.len()], &mut next),
             }
             made.push(next);
         }
         made[version].clone()
     }
 
+    /// Moves the reference towards the values, by whole sevenths of the largest distance in each block of 64.
+    fn follow_in_steps(&self, values: &[f32], reference: &mut [f32]) {
+        for block in self.blocks() {
+            let distances: Vec<f32> = block.clone().map(|i| values[i] - reference[i]).collect();
+            let step = distances.iter().fold(0.0, |most, distance| distance.abs().max(most)) / 7.0;
+            let is_finite = distances.iter().all(|distance| distance.is_finite());
+            for (i, distance) in block.zip(distances) {
+                let steps = if step.is_normal() { (distance / step).round_ties_even() as i8 } else { 0 };
+                reference[i] += if is_finite { f32::from(steps) * step } else { f32::NAN };
+            }
+        }
+    }
+
+    fn blocks(&self) -> Vec<Range<usize>> {
+        let (mut start, mut blocks) = (0, Vec::new());
+        for len in &self.slices {
+            blocks.extend((start..start + len).step_by(64).map(|block| block..(block + 64).min(start + len)));
+            start += len;
+        }
+        blocks
+    }
+
     /// Moves the reference to the values. In each block of 64 those that are furthest away move; of equal
     /// ones the first.
     fn follow(&self, millionths: u64, values: &[f32], reference: &mut [f32]) {
-        let mut start = 0;
-        for len in &self.slices {
-            for block in (start..start + len).step_by(64) {
-                let block = block..(block + 64).min(start + len);
-                let count = (block.len() as u64 * millionths + 500_000) / 1_000_000;
-                let size = |i: usize| {
-                    let distance = (values[i] - reference[i]).abs();
-                    if distance.is_nan() { (true, 0.0) } else { (false, distance) }
-                };
-                let sizes: Vec<(bool, f32)> = block.clone().map(size).collect();
-                let mut left: Vec<usize> = (0..sizes.len()).collect();
-                for _ in 0..count.max(1) {
-                    let mut furthest = 0;
-                    for place in 1..left.len() {
-                        if sizes[left[place]] > sizes[left[furthest]] {
-                            furthest = place;
-                        }
+        for block in self.blocks() {
+            let count = (block.len() as u64 * millionths + 500_000) / 1_000_000;
+            let size = |i: usize| {
+                let distance = (values[i] - reference[i]).abs();
+                if distance.is_nan() { (true, 0.0) } else { (false, distance) }
+            };
+            let sizes: Vec<(bool, f32)> = block.clone().map(size).collect();
+            let mut left: Vec<usize> = (0..sizes.len()).collect();
+            for _ in 0..count.max(1) {
+                let mut furthest = 0;
+                for place in 1..left.len() {
+                    if sizes[left[place]] > sizes[left[furthest]] {
+                        furthest = place;
                     }
-                    let moves = block.start + left.remove(furthest);
-                    reference[moves] = values[moves];
                 }
+                let moves = block.start + left.remove(furthest);
+                reference[moves] = values[moves];
             }
-            start += len;
         }
     }
 }

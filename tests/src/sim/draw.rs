@@ -236,9 +236,14 @@ fn codecs(seed: u64) -> Codecs {
     let mut all: Vec<Codec> = Codec::all().into_iter().filter(|codec| *codec != Codec::F16).collect();
     all.push("topk:20%".parse().expect("it is a codec"));
     let push = draw.one(&all);
-    let mut pulls: Vec<Codec> = Codec::for_pulls().into_iter().filter(|codec| *codec != Codec::F16).collect();
+    let mut pulls: Vec<Codec> =
+        Codec::for_pulls().into_iter().filter(|codec| ![Codec::F16, Codec::Int4].contains(codec)).collect();
     pulls.push("topk:20%".parse().expect("it is a codec"));
-    Codecs { push, pull: draw.one(&pulls) }
+    match draw.one(&pulls) {
+        // Patches in int4 go with pushes in int4, as users take them.
+        Codec::TopK { .. } if push == Codec::Int4 => Codecs { push, pull: push },
+        pull => Codecs { push, pull },
+    }
 }
 
 /// Gives half of the possible runs delay compensation. A velocity swings further and further here if other

@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::super::conformance::{bits, numbers};
+use super::super::kind::Share;
 use super::*;
 
 fn patch(millionths: u32) -> Patch {
@@ -67,7 +68,7 @@ fn from_an_eighth_of_a_block_on_the_places_are_marked() {
 fn less_than_one_value_of_a_block_is_no_patch() {
     let of = |text: &str| Patch::of(text.parse().unwrap());
     assert!(of("topk:1.5624%").is_none() && of("topk:1.5625%").is_some());
-    for other in Codec::all().into_iter().filter(|codec| !matches!(codec, Codec::TopK { .. })) {
+    for other in Codec::all().into_iter().filter(|codec| !matches!(codec, Codec::TopK { .. } | Codec::Int4)) {
         assert!(Patch::of(other).is_none(), "{other}");
     }
     assert!(patch(15_625).bytes(u64::MAX) > 1 << 58, "lengths do not wrap around");
@@ -183,5 +184,23 @@ proptest! {
             bytes[at] ^= byte;
             let _ = patch(millionths).apply(&bytes, &mut vec![0.0; len]);
         }
+    }
+}
+
+#[test]
+fn patches_in_int4_bring_server_and_worker_to_the_same_bits_and_ever_nearer() {
+    let patch = Patch::of(Codec::Int4).unwrap();
+    let values: Vec<f32> = (0..133_u8).map(|i| f32::from(i).sin()).collect();
+    let (mut reference, mut worker) = (vec![0.0; 133], vec![0.0; 133]);
+    for version in 1..5 {
+        let mut bytes = Vec::new();
+        patch.write(&values, &mut reference, &mut bytes);
+        assert_eq!(bytes.len(), 36 + 36 + 7);
+        patch.apply(&bytes, &mut worker).unwrap();
+        // No encoder writes -8. The blocks before it must stay as they are.
+        bytes[76] = 0x08;
+        assert!(patch.apply(&bytes, &mut worker).is_err());
+        assert_eq!(bits(&worker), bits(&reference));
+        assert!(values.iter().zip(&worker).all(|(a, b)| (a - b).abs() <= 14_f32.powi(-version)));
     }
 }
