@@ -12,6 +12,7 @@ pub mod layout;
 pub mod optimizer;
 pub mod placement;
 pub mod plan;
+pub mod recorder;
 pub mod recycler;
 pub mod rng;
 pub mod schedule;

@@ -16,7 +16,9 @@ use pyo3::prelude::*;
 use windlass_common::ids::ClientId;
 use windlass_common::plan::Model;
 use windlass_common::wire::WorkerReport;
-use windlass_worker::client::{BlockingClient, ClientError, JoinOptions, Next, Work};
+use windlass_worker::client::{
+    BlockingClient, ClientError, JoinOptions, Next, OverlappedPush, Timeline, Work,
+};
 
 create_exception!(windlass, WindlassError, PyException, "Training together with others has failed.");
 create_exception!(windlass, Refused, WindlassError, "This worker may not take part, or not in this way.");
@@ -31,11 +33,14 @@ const SIGNALS: Duration = Duration::from_millis(100);
 struct Client {
     inner: Mutex<Option<Joined>>,
     local_steps: Arc<AtomicU64>,
+    timeline: Arc<Timeline>,
 }
 
 /// A client, and what its worker has done so far.
 #[derive(Debug)]
 struct Joined {
+    /// A push that has begun during a backward pass. It is dropped first, since the client waits for it.
+    overlapped: Option<OverlappedPush>,
     client: BlockingClient,
     steps: u64,
     work: u64,
@@ -183,8 +188,9 @@ impl Client {
         }
         let local_steps = client.local_steps().unwrap_or_default();
         let (began, ended, waited) = (None, Instant::now(), Duration::ZERO);
-        let joined = Joined { client, steps: 0, work: 0, began, ended, waited };
-        Ok(Self { inner: Mutex::new(Some(joined)), local_steps })
+        let timeline = Arc::clone(client.timeline());
+        let joined = Joined { overlapped: None, client, steps: 0, work: 0, began, ended, waited };
+        Ok(Self { inner: Mutex::new(Some(joined)), local_steps, timeline })
     }
 
     /// The clients that this worker is to train on the values at hand.
@@ -227,14 +233,37 @@ impl Client {
         })
     }
 
-    /// Pushes a gradient and fetches the newest values. Returns their step, or None if the training is over.
-    /// The servers apply it at this rate, or else at that of the plan.
+    /// Sends a gradient that is still being computed, from this variable on. `push_pull` of the same array must be the
+    /// next other call, and ends the push.
+    fn push_from(
+        &self,
+        py: Python<'_>,
+        variable: usize,
+        gradient: PyReadonlyArray1<'_, f32>,
+        examples: u32,
+        rate: f32,
+    ) -> PyResult<()> {
+        let gradient = gradient.as_slice()?;
+        self.call(py, |Joined { overlapped, client, .. }| {
+            if overlapped.is_none() && client.plan().training.overlap {
+                let work = client.batch(examples, f32::NAN);
+                *overlapped = Some(OverlappedPush::begin(client, work, Some(rate))?);
+            }
+            if let Some(push) = overlapped {
+                push.send_from(variable, gradient);
+            }
+            Ok(())
+        })
+    }
+
+    /// Pushes a gradient, given in pieces, and fetches the newest values. Returns their step, or None if the training
+    /// is over. The servers apply it at this rate, or else at that of the plan.
     #[pyo3(signature = (gradient, examples, loss, values, of_client=None, rate=None, behind=false))]
     #[expect(clippy::too_many_arguments, reason = "Python names them")]
     fn push_pull(
         &self,
         py: Python<'_>,
-        gradient: PyReadonlyArray1<'_, f32>,
+        gradient: Vec<PyReadonlyArray1<'_, f32>>,
         examples: u32,
         loss: f32,
         mut values: PyReadwriteArray1<'_, f32>,
@@ -242,12 +271,20 @@ impl Client {
         rate: Option<f32>,
         behind: bool,
     ) -> PyResult<Option<u64>> {
-        let (from, values) = (gradient.as_slice()?, values.as_slice_mut()?);
+        let pieces = gradient.iter().map(|piece| piece.as_slice()).collect::<Result<Vec<_>, _>>()?;
+        let values = values.as_slice_mut()?;
+        if behind {
+            self.timeline.goes_behind();
+        }
         self.call(py, |joined| {
+            let overlapped = joined.overlapped.take();
             joined.push(examples, behind, |client| {
+                if let (Some(push), [gradient]) = (overlapped, &pieces[..]) {
+                    return push.end(client, gradient, values).map(step);
+                }
                 let of_client = ClientId(of_client.unwrap_or(client.worker().0));
                 let work = Work { client: of_client, examples, work: examples.into(), loss };
-                client.push_pull_surely(from, (work, rate), values).map(step)
+                client.push_pull_surely(&pieces, (work, rate), values).map(step)
             })
         })
     }
@@ -257,6 +294,11 @@ impl Client {
     fn result(&self, py: Python<'_>, mut values: PyReadwriteArray1<'_, f32>) -> PyResult<Option<u64>> {
         let values = values.as_slice_mut()?;
         self.call(py, |joined| joined.client.result(values).map(step))
+    }
+
+    /// Notes that the training begins to wait for a push that goes on behind it.
+    fn catch_up(&self) {
+        self.timeline.catches_up(Instant::now());
     }
 
     /// Notes how many seconds the training has waited for a push that went on behind it.
@@ -286,7 +328,8 @@ impl Client {
 
     /// Ends the run for all, and says why.
     fn abort(&self, py: Python<'_>, reason: String) -> PyResult<()> {
-        let Some(Joined { client, .. }) = self.inner.lock().take() else { return Ok(()) };
+        let Some(Joined { overlapped, client, .. }) = self.inner.lock().take() else { return Ok(()) };
+        drop(overlapped);
         let told = py.detach(|| client.abort(reason));
         outcome(py, told)
     }

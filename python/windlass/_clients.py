@@ -64,7 +64,8 @@ def train_clients(
         for turn in range(rounds):
             for client in run.assigned():
                 if now is not None:
-                    now = run.push_pull(*train(client, turn), start, client)
+                    change, examples, loss = train(client, turn)
+                    now = run.push_pull([change], examples, loss, start, client)
         now = None
     # A run that loses a server may go back to a round before its last.
     while now is not None or (now := run.result(start)) is not None:

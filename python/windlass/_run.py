@@ -74,6 +74,8 @@ class Run:
         # What this worker has done by itself since its last push.
         self._steps, self._examples, self._began = 0, 0, time.monotonic()
         self._going: threading.Thread | None = None
+        # While a push leaves during a backward pass: the metrics that wait for its end.
+        self._deferred: dict[str, float] | None = None
         found = launcher()
         if found is None:
             if optimizer is not None:
@@ -153,6 +155,7 @@ class Run:
             return
         if self._going is not None:
             began = time.monotonic()
+            self._client.catch_up()
             self._going.join()
             self._going = None
             self._client.waited(time.monotonic() - began)
@@ -169,14 +172,14 @@ class Run:
             self._going = threading.Thread(target=self._push_behind, args=(examples, loss))
             self._going.start()
             return
-        self.push_flat(self._change, examples, loss)
+        self.push_flat([self._change], examples, loss)
         self._began = time.monotonic()
         self.start = self.values
         mine[:] = self.values
 
     def _push_behind(self, examples: int, loss: float | None) -> None:
         try:
-            self.push_flat(self._change, examples, loss, behind=True)
+            self.push_flat([self._change], examples, loss, behind=True)
         except WindlassError as error:
             # The next call to the client raises the same.
             print(f"error: {error}", file=sys.stderr)
@@ -186,22 +189,31 @@ class Run:
     ) -> Arrays:
         """Gives mean gradients over so many examples, and returns what the servers have made of them."""
         self._flat.pack(gradients, self._change)
-        self.push_flat(self._change, examples, loss, rate)
+        self.push_flat([self._change], examples, loss, rate)
         return self.arrays()
 
     def push_flat(
         self,
-        gradient: NDArray[np.float32],
+        gradient: Sequence[NDArray[np.float32]],
         examples: int,
         loss: float | None = None,
         rate: float | None = None,
         behind: bool = False,
     ) -> None:
-        """As `push`, for gradients laid end to end. The result is in `values`."""
+        """As `push`, for flat pieces of the gradient. The result is in `values`."""
         if self._client is not None and not self.is_over:
             told = math.nan if loss is None else float(loss)
             count = max(examples, 1)
+            deferred, self._deferred = self._deferred, None
             self._went_on(self._client.push_pull(gradient, count, told, self.values, None, rate, behind))
+            if deferred:
+                self.log(**deferred)
+
+    def push_from(self, variable: int, gradient: NDArray[np.float32], examples: int, rate: float) -> None:
+        """Sends a flat gradient from this variable on, ahead of the rest. `push_flat` ends the push."""
+        if self._client is not None and not self.is_over:
+            self._deferred = self._deferred or {}
+            self._client.push_from(variable, gradient, examples, rate)
 
     def _went_on(self, step: int | None) -> None:
         self.is_over = step is None
@@ -209,7 +221,9 @@ class Run:
 
     def log(self, **metrics: float) -> None:
         """Shows these numbers to those who watch the run, and writes them into its log."""
-        if self._client is not None and not self.is_over:
+        if self._deferred is not None:
+            self._deferred |= metrics
+        elif self._client is not None and not self.is_over:
             self._client.log({name: float(value) for name, value in metrics.items()})
 
     def finish(self, arrays: Sequence[ArrayLike] | None = None) -> Arrays:
@@ -228,6 +242,10 @@ class Run:
         if self._client is None or self not in _open:
             return
         _open.remove(self)
+        if self._deferred is not None:
+            reason = "with overlap=True each backward() needs its optimizer.step(), and the last had none"
+            self.give_up(reason)
+            raise Refused(reason)
         if self.is_local and (self._examples or self._going is not None):
             # What was learned since the last push counts, too.
             self._trains_on, self._every = False, (1, None)

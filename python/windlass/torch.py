@@ -12,6 +12,7 @@ from ._launcher import is_alone, launcher, rank
 from ._loaders import deal
 from ._moments import Moments
 from ._optimizers import on_servers
+from ._overlap import Overlap, gradient_of
 from ._run import Run
 from ._windlass import Refused
 
@@ -40,7 +41,10 @@ class _Shared:
         group: Group | None,
     ) -> None:
         named, means = _trained(model, buffers)
-        frozen = [p for p in model.parameters() if not p.requires_grad]
+        self._frozen = {name: p for name, p in model.named_parameters() if not p.requires_grad}
+        self._overlap: Overlap | None = None
+        # The learning rate of a push that has begun during the backward pass.
+        self._rate: float | None = None
         self._group = group
         self._parameters = list(named.values())
         self._tensors = [tensor.detach() for tensor in (*self._parameters, *means.values())]
@@ -54,7 +58,7 @@ class _Shared:
                 f"the servers have no {type(optimizer).__name__} with these settings: share updates"
             )
         self.has_server_optimizer = server is not None
-        options: dict[str, Any] = {"untrained": _digest(frozen)}
+        options: dict[str, Any] = {"untrained": _digest(list(self._frozen.values()))}
         if server is not None:
             name, rules = server
             strays = [name for name, p in named.items() if id(p) not in rules]
@@ -108,6 +112,7 @@ class _Shared:
         """Shares how the local optimizer has changed the values, when that is due."""
         is_due = self.run.is_due(examples)
         if is_due:
+            self._check_frozen()
             torch._foreach_copy_(self._parts, self._tensors)
             self.run.share_flat(self._mine)
             self._take(self._parts)
@@ -127,6 +132,8 @@ class _Shared:
     @torch.no_grad()
     def finish(self) -> None:
         """Gives the model the result, when all have done their part."""
+        if self._overlap is not None:
+            self._overlap.remove()
         torch._foreach_copy_(self._parts, self._tensors)
         self.run.finish_flat(self._mine)
         torch._foreach_copy_(self._tensors, self._values)
@@ -142,15 +149,49 @@ class _Shared:
         for rate, factor in zip(rates, self._factors, strict=True):
             if abs(rate - factor * rates[0]) > 1e-6 * abs(rate):
                 raise Refused("the rates of the parameter groups no longer keep their ratio: share updates")
-        count = len(self._parameters)
-        for parameter, part in zip(self._parameters, self._parts[:count], strict=True):
-            part.zero_() if parameter.grad is None else part.copy_(parameter.grad)
-        for mean, value, part in zip(
-            self._tensors[count:], self._values[count:], self._parts[count:], strict=True
-        ):
-            part.copy_(value - mean.cpu())
-        self.run.push_flat(self._mine, examples, rate=rates[0])
+        self._check_frozen()
+        if self._overlap is None:
+            changes = self._changes_of_means()
+            pieces = [piece.numpy().ravel() for piece in (*map(gradient_of, self._parameters), *changes)]
+        else:
+            self._begin_overlapped(rates[0])
+            self._overlap.complete()
+            pieces, self._rate = [self._mine], None
+        self.run.push_flat(pieces, examples, rate=rates[0])
         self._take(self._values)
+
+    def overlap(
+        self, named: dict[str, Any], optimizer: torch.optim.Optimizer, examples: Callable[[], int]
+    ) -> None:
+        """From now on the gradients of these parameters leave during the backward pass."""
+
+        def send_from(parameter: int) -> None:
+            rate = float(optimizer.param_groups[0]["lr"])
+            self._begin_overlapped(rate)
+            self.run.push_from(parameter, self._mine, examples(), rate)
+
+        self._overlap = Overlap(named, self._parts, send_from)
+
+    def _begin_overlapped(self, rate: float) -> None:
+        if self._rate is None:
+            # Running means are the last variables, and so the first to leave.
+            self._changes_of_means()
+            self._rate = rate
+        elif self._rate != rate:
+            raise Refused(
+                "with overlap=True the rate is that at backward(): change it after optimizer.step()"
+            )
+
+    def _changes_of_means(self) -> list[Any]:
+        """Writes how the running means have changed into their parts of the push, and returns these."""
+        count = len(self._parameters)
+        means = zip(self._tensors[count:], self._values[count:], self._parts[count:], strict=True)
+        return [part.copy_(value - mean.cpu()) for mean, value, part in means]
+
+    def _check_frozen(self) -> None:
+        for name, parameter in self._frozen.items():
+            if parameter.requires_grad:
+                raise Refused(f"{name} was frozen at join(), so that it is not shared: unfreeze it before")
 
 
 def _digest(tensors: list[Any]) -> str:
@@ -173,6 +214,7 @@ def join(
     share: Literal["auto", "gradients", "updates"] = "auto",
     buffers: Literal["mean", "own"] = "mean",
     evaluate: Callable[[Any], Any] | None = None,
+    overlap: bool = False,
 ) -> Any:
     """Trains the model together with the other workers: each `optimizer.step()` shares what was learned.
 
@@ -180,6 +222,7 @@ def join(
     the servers have the optimizer, workers push gradients, and else how their own optimizers have changed the
     values; `share` chooses. With `buffers="own"` running means and the like stay with their worker.
     `evaluate(model)` returns an accuracy, or numbers by name. Another process calls it during the training.
+    With `overlap` gradients leave during `backward()`; they must not be accumulated, clipped or scaled then.
     """
     global _shared
     if is_alone():
@@ -210,6 +253,9 @@ def join(
         optimizer.register_step_post_hook(lambda *_: shared.share(given()))
         return mine
 
+    if overlap:
+        shared.overlap(_trained(model, buffers)[0], optimizer, lambda: max(mine.given, 1) if mine else 1)
+
     def step(closure: Callable[[], Any] | None = None) -> Any:
         loss = None
         if closure is not None:
@@ -220,6 +266,8 @@ def join(
         optimizer._opt_called = True  # type: ignore[attr-defined]
         return loss
 
+    # Else schedulers would wrap it to learn that, which they can only do with a method.
+    step._wrapped_by_lr_sched = True  # type: ignore[attr-defined]
     optimizer.step = step  # type: ignore[method-assign]
     return mine
 

@@ -13,11 +13,10 @@ import tempfile
 import textwrap
 import time
 import unittest
-import urllib.error
-import urllib.request
 from pathlib import Path
 
 import numpy as np
+from safetensors.numpy import load_file
 
 import windlass
 
@@ -131,32 +130,12 @@ class Scripts(unittest.TestCase):
         by_second = [e for e in events if e["event"] == "applied" and e["worker"] == 1]
         self.assertGreater(len({push["incarnation"] for push in by_second}), 1)
 
-    def test_a_run_is_shown_in_a_browser(self):
-        self.train(SQUARES.replace("(())}", "(())}, evaluate=lambda a: 0.5"), "--workers", "2")
-        command = ["windlass", "dashboard", ".", "--listen", "127.0.0.1:0"]
-        with subprocess.Popen(command, cwd=self.folder, stdout=subprocess.PIPE, text=True) as dashboard:
-            self.addCleanup(dashboard.kill)
-            address = dashboard.stdout.readline().strip()
-
-            def get(path, **headers):
-                request = urllib.request.Request(address + path, headers=headers)
-                with urllib.request.urlopen(request, timeout=10) as answer:
-                    return answer.read().decode()
-
-            (run,) = json.loads(get("api/v1/runs"))
-            self.assertEqual((run["name"], run["phase"], run["steps"]), ("run", "done", 60))
-            self.assertIn('href="/runs/run"', get(""))
-            page = get("runs/run")
-            self.assertIn("50.00 %", page)
-            with urllib.request.urlopen(f"{address}runs/run/events", timeout=10) as events:
-                self.assertIn(b'"id":"state"', events.readline())
-            self.assertIn('windlass_steps_total{run="run"} 60', get("metrics"))
-            for wrong in [{"Host": "elsewhere.example"}]:
-                with self.assertRaisesRegex(urllib.error.HTTPError, "403"):
-                    get("", **wrong)
-            with self.assertRaisesRegex(urllib.error.HTTPError, "404"):
-                get("runs/..%2Frun")
-            dashboard.send_signal(signal.SIGINT)
+    def test_the_result_is_that_of_the_servers_in_any_codec(self):
+        for codec in ["int8", "topk:5%"]:
+            shutil.rmtree(self.folder / "run", ignore_errors=True)
+            self.train(SQUARES, "--workers", "2", "--pull-codec", codec)
+            kept = load_file(self.folder / "run/model.safetensors")["w"]
+            self.assertEqual(self.log(1).split()[1], kept.astype(float).tobytes().hex(), codec)
 
     def test_modes_are_compared(self):
         (self.folder / "script.py").write_text(

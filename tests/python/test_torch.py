@@ -24,12 +24,13 @@ data = torch.utils.data.TensorDataset(x, (x.sum(1) > 0).long())
 loader = torch.utils.data.DataLoader(data, batch_size=16, shuffle=SHUFFLE, num_workers=1)
 model = nn.Sequential(nn.Linear(6, 8), LAYER, nn.Tanh(), nn.Linear(8, 2))
 optimizer = torch.optim.OPTIMIZER
+loader = windlass.torch.join(model, optimizer, loader, overlap=OVERLAP)
 schedule = torch.optim.lr_scheduler.StepLR(optimizer, 1, gamma=0.5)
-loader = windlass.torch.join(model, optimizer, loader, share="SHARE")
 for epoch in range(2):
     for number, (a, b) in enumerate(loader):
         optimizer.zero_grad()
         nn.functional.cross_entropy(model(a), b).backward()
+        BEFORE
         optimizer.step()
         AFTER
     schedule.step()
@@ -69,13 +70,23 @@ def diloco(every, rate, momentum):
 class Torch(unittest.TestCase):
     """Each script runs in a folder of its own."""
 
-    def values(self, *flags, layer="nn.Identity()", share="auto", shuffle=False, after="pass", optimizer):
-        """The values of the trained model; without flags the script runs alone."""
+    def train(
+        self,
+        *flags,
+        layer="nn.Identity()",
+        overlap=False,
+        shuffle=False,
+        before="pass",
+        after="pass",
+        optimizer,
+    ):
+        """How the script has ended; without flags it runs alone."""
         words = {
             "SHUFFLE": str(shuffle),
             "LAYER": layer,
-            "SHARE": share,
+            "OVERLAP": str(overlap),
             "OPTIMIZER": optimizer,
+            "BEFORE": before,
             "AFTER": after,
         }
         script = SCRIPT
@@ -85,7 +96,11 @@ class Torch(unittest.TestCase):
         with tempfile.TemporaryDirectory() as folder:
             Path(folder, "script.py").write_text(script)
             command = [*launcher, sys.executable, "script.py"]
-            done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=100)
+            return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=100)
+
+    def values(self, *flags, **how):
+        """The values of the trained model."""
+        done = self.train(*flags, **how)
         self.assertEqual(done.returncode, 0, done.stderr)
         return [float(value) for value in re.search(r"^values (.*)$", done.stdout, re.MULTILINE)[1].split()]
 
@@ -150,9 +165,27 @@ class Torch(unittest.TestCase):
         self.assertEqual(done.returncode, 0, done.stderr)
         self.assertLess(float(re.search(r"^error (\S+)$", done.stdout, re.MULTILINE)[1]), 0.3)
 
-    def test_running_means_are_shared(self):
+    def test_running_means_are_shared_and_overlap_changes_no_bit(self):
         how = {"optimizer": "SGD(model.parameters(), lr=0.1)", "layer": "nn.BatchNorm1d(8)"}
-        self.assert_close(self.values("--workers", "1", **how), self.values(**how), 1e-6)
+        shared = self.values("--workers", "1", **how)
+        self.assert_close(shared, self.values(**how), 1e-6)
+        overlapped = self.values("--workers", "1", overlap=True, before="windlass.log(n=number)", **how)
+        self.assertEqual(overlapped, shared)
+
+    def test_what_would_train_another_model_is_refused_by_name(self):
+        clip = "if number == 3: nn.utils.clip_grad_norm_(model.parameters(), 0.001)"
+        for how, sentence in [
+            ({"overlap": True, "before": clip}, "the gradient of 0.weight was changed after backward()"),
+            ({"overlap": True, "before": "model(a).sum().backward()"}, "3.bias got a second gradient"),
+            (
+                {"layer": "nn.Linear(8, 8).requires_grad_(False)", "after": "model.requires_grad_()"},
+                "1.weight was frozen",
+            ),
+        ]:
+            with self.subTest(sentence):
+                done = self.train("--workers", "1", optimizer="SGD(model.parameters(), lr=0.1)", **how)
+                self.assertEqual(done.returncode, 5)
+                self.assertIn(sentence, done.stderr)
 
     def test_a_worker_that_is_killed_changes_nothing_in_sync(self):
         how = {"optimizer": "Adam(model.parameters(), lr=0.01)", "shuffle": True}

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use windlass_common::ids::{Examples, ServerId, ShardId, Step, WorkerId};
 use windlass_common::plan::{Codecs, Plan, PlanError};
 use windlass_common::slice_map::{SliceMap, SliceValues};
-use windlass_common::wire::{Body, Envelope, Status, Stop, Values};
+use windlass_common::wire::{Body, Envelope, Profile, Status, Stop, Values};
 use windlass_transport::{Connection, Endpoint, Identity, Limits, Role};
 
 use crate::client::control_stream::{COORDINATOR, ControlStream, CoordinatorMessage, brief};
@@ -124,9 +124,30 @@ impl Observer {
         identity: &Identity,
         within: Duration,
     ) -> Result<StatusStream, ClientError> {
+        Self::watch_by(Body::Watch, coordinator, identity, within).await
+    }
+
+    /// As [`watch`](Self::watch), and has workers and servers report [profiles](StatusStream::profiles) meanwhile.
+    ///
+    /// # Errors
+    /// Those of [`watch`](Self::watch).
+    pub async fn watch_profiles(
+        coordinator: &str,
+        identity: &Identity,
+        within: Duration,
+    ) -> Result<StatusStream, ClientError> {
+        Self::watch_by(Body::WatchProfiles, coordinator, identity, within).await
+    }
+
+    async fn watch_by(
+        request: Body,
+        coordinator: &str,
+        identity: &Identity,
+        within: Duration,
+    ) -> Result<StatusStream, ClientError> {
         // Connecting has the same limit, and its error says more. So this one comes a second later.
         let longer = within.saturating_add(Duration::from_secs(1));
-        let joining = join(coordinator, identity, Body::Watch, within, Patience::default());
+        let joining = join(coordinator, identity, request, within, Patience::default());
         let joined = tokio::time::timeout(longer, joining).await;
         let (endpoint, session) = joined.map_err(|_| ClientError::silent(COORDINATOR, within))??;
         Ok(StatusStream { session, _endpoint: endpoint })
@@ -170,6 +191,11 @@ impl StatusStream {
     /// The run's configuration.
     pub fn plan(&self) -> &Plan {
         &self.session.plan
+    }
+
+    /// The profiles of all workers, shards and standbys, if new ones have come. They come every other second.
+    pub fn profiles(&mut self) -> Option<Vec<Profile>> {
+        self.session.sampling.profiles.lock().take()
     }
 
     /// Waits for the next status. They come about five times a second. Cancel safe.

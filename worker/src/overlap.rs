@@ -156,6 +156,7 @@ impl Overlap {
     ) -> Result<(Next, Option<StreamedValues>), ClientError> {
         let waiting = Instant::now();
         self.pushed = Some(waiting);
+        client.timeline().catches_up(waiting);
         self.in_parts += 1;
         let Pushing { tell, mut coming, .. } = pushing;
         // If the client has stopped, the end of the exchange says why.

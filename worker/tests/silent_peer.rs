@@ -14,7 +14,7 @@ use windlass_common::ids::{ClientId, ServerId, ShardId, Step, WorkerId};
 use windlass_common::wire::{Body, Header, Meter, Phase, Resume, Status, Wait, WorkerReport};
 use windlass_transport::quic_config::{self, quinn};
 use windlass_transport::{Connection, Limits};
-use windlass_worker::client::{BlockingClient, Client, ClientError, JoinOptions, Patience};
+use windlass_worker::client::{BlockingClient, Client, ClientError, JoinOptions, OverlappedPush, Patience};
 use windlass_worker::models::Model;
 use windlass_worker::observer::{Observer, SnapshotReader, StatusStream};
 use windlass_worker::training::{TrainingOptions, train, train_with};
@@ -388,7 +388,18 @@ fn of_blocking_client() -> Vec<Case> {
                 let mut values = client.values();
                 client.pull(&mut values)?;
                 let (gradient, work) = (values.to_vec(), client.batch(1, 0.0));
-                client.push_pull_surely(&gradient, (work, None), &mut values).map(drop)
+                client.push_pull_surely(&[&gradient], (work, None), &mut values).map(drop)
+            })
+            .await
+        }),
+        case(&["OverlappedPush::end"], "a receipt and nothing more", SHARD_SILENT, async {
+            blocking(play(Lives, Shard::Holds), |mut client| {
+                let mut values = client.values();
+                client.pull(&mut values)?;
+                let (gradient, work) = (values.to_vec(), client.batch(1, 0.0));
+                OverlappedPush::begin(&mut client, work, None)?
+                    .end(&mut client, &gradient, &mut values)
+                    .map(drop)
             })
             .await
         }),
@@ -460,6 +471,10 @@ fn of_observer() -> Vec<Case> {
         case(&["Observer::watch"], "a coordinator that is mute", NOT_LET_IN, async {
             let (scene, within) = (play(Mute, Shard::Mute), Duration::from_secs(1));
             said(Observer::watch(&scene.address.to_string(), &scene.observer, within).await)
+        }),
+        case(&["Observer::watch_profiles"], "a coordinator that is mute", NOT_LET_IN, async {
+            let (scene, within) = (play(Mute, Shard::Mute), Duration::from_secs(1));
+            said(Observer::watch_profiles(&scene.address.to_string(), &scene.observer, within).await)
         }),
         case(&["StatusStream::next"], "one status and no other", STATUS_SILENT, async {
             let (mut statuses, _reader) = observing(&play(Welcome, Shard::Mute)).await;
@@ -593,11 +608,22 @@ fn waiting(of: &str, source: &str, begin: &str, at_once: &[&str]) -> BTreeSet<St
 
 #[test]
 fn each_public_call_that_waits_has_a_case() {
-    let getters =
-        ["plan", "worker", "values", "gradient", "assigned", "hosted", "clients", "batch", "local_steps"];
+    let getters = [
+        "plan",
+        "worker",
+        "values",
+        "gradient",
+        "assigned",
+        "hosted",
+        "clients",
+        "batch",
+        "local_steps",
+        "timeline",
+    ];
     let sources = [
         waiting("", include_str!("../src/client/mod.rs"), "pub async fn ", &[]),
         waiting("", include_str!("../src/client/blocking.rs"), "pub fn ", &getters),
+        waiting("", include_str!("../src/client/overlapped.rs"), "pub fn ", &["begin", "send_from"]),
         waiting("", include_str!("../src/observer.rs"), "pub async fn ", &[]),
         waiting("", include_str!("../src/training.rs"), "pub fn ", &[]),
     ];

@@ -1,8 +1,10 @@
 //! Holds what all programs of Windlass share: the log, exit codes, signals, and settings of open files,
 //! memory and scheduling.
 
+mod clock;
 mod end_requests;
 mod files;
+mod listen;
 mod memory;
 mod message;
 mod scheduling;
@@ -15,8 +17,10 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use windlass_common::exit::Exit;
 
+pub use clock::unix_us;
 pub use end_requests::EndRequests;
 pub use files::{advice, allow_open_files};
+pub use listen::listen_address;
 pub use memory::memory_variables;
 pub use message::readable;
 

@@ -5,6 +5,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::profile::Profile;
 use super::reject::Reject;
 use super::replica::{LogEntry, Replicas};
 use super::status::Status;
@@ -52,11 +53,14 @@ pub enum Body {
     Observe,
     /// The same without the addresses, so that the answer need not wait for servers that are missing.
     Watch,
+    /// As [`Body::Watch`], and asks for [`Body::Profiles`] every other second.
+    WatchProfiles,
     /// The sums over an owner's features that [`Body::DescribeData`] asks for.
     DataMoments(Moments),
     /// A worker is alive, is at this step, has made so many by itself between pushes, and has exchanged this many
-    /// bytes with all servers. Sent four times in each lease, and at least every 2 s.
-    Heartbeat { step: Step, local_steps: u64, bytes_up: u64, bytes_down: u64 },
+    /// bytes with all servers. Sent four times in each lease, at least every 2 s, and in answer to
+    /// [`Body::Sample`].
+    Heartbeat { step: Step, local_steps: u64, bytes_up: u64, bytes_down: u64, profile: Box<Profile> },
     /// What the script of a worker measures: numbers by name. Later ones replace those of the same name.
     Metrics { metrics: Vec<(String, f64)> },
     /// A worker has done its part. It makes no further push, asks the shards for the result, and leaves when it
@@ -85,6 +89,8 @@ pub enum Body {
     Report { shard: ShardId, report: Report },
     /// The counts of a server since its start.
     ServerReport(Meter),
+    /// The profiles of a server's shards and standbys. From the coordinator to an observer: those of the whole run.
+    Profiles(Vec<Profile>),
 
     // From the coordinator, on the control stream.
     /// The sender takes part. The answer has the plan and the addresses of all servers.
@@ -101,6 +107,8 @@ pub enum Body {
     /// The coordinator is alive. Sent every other second to servers and workers that take part, since there
     /// may be no other message for them for long.
     Alive,
+    /// As [`Body::Alive`], while somebody watches: the next profile is to have the newest spans.
+    Sample,
     /// The run is about to end, after a last checkpoint. Workers that are told to end stay until then.
     Ending,
     /// The run has ended, and every process leaves.
@@ -286,7 +294,9 @@ pub enum Outcome {
 }
 
 /// What a parked pull waits for.
-#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
+#[derive(
+    Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
+)]
 #[serde(tag = "for", rename_all = "lowercase")]
 pub enum Wait {
     /// The planned servers and workers have not all joined.
@@ -301,6 +311,17 @@ pub enum Wait {
     Slowest { worker: WorkerId, clock: Step, needed: Step },
     /// There is no result yet, because these workers still train.
     Result { training: Vec<WorkerId> },
+}
+
+impl Wait {
+    /// The workers that are waited for.
+    pub fn workers(&self) -> &[WorkerId] {
+        match self {
+            Self::Pushes { missing, .. } | Self::Result { training: missing } => missing,
+            Self::Slowest { worker, .. } => std::slice::from_ref(worker),
+            Self::Start | Self::Close { .. } | Self::Cohort { .. } => &[],
+        }
+    }
 }
 
 /// An order of the coordinator for a shard.
@@ -521,7 +542,19 @@ pub struct WorkerReport {
 }
 
 /// Bytes that a server has exchanged with workers and observers, and the time that its shards have worked.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
 pub struct Meter {
     /// Gradient bytes received, after the codec.
     pub payload_up: u64,

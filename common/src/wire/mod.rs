@@ -1,6 +1,7 @@
 //! Encodes and decodes messages, and trusts nothing that arrives.
 
 mod message;
+mod profile;
 mod reject;
 mod replica;
 mod status;
@@ -15,6 +16,7 @@ pub use message::{
     Begins, Body, Entry, Header, METRICS_MAX, Member, Meter, Moments, Order, Outcome, Part, Pull, Push,
     Record, Report, Resume, ShardReport, Stop, Task, Values, Wait, Welcome, WorkerReport, check_metrics,
 };
+pub use profile::{Activity, Profile, Source, Span, Times};
 pub use reject::Reject;
 pub use replica::{Clock, LogEntry, LoggedPush, Previous, Replicas, ShardCopy};
 pub use status::{
@@ -23,7 +25,7 @@ pub use status::{
 };
 
 /// The version of the messages. A program of another version is refused for that.
-pub const PROTOCOL: u16 = 17;
+pub const PROTOCOL: u16 = 18;
 /// Longest header, in bytes. A plan with the most variables fits.
 pub const HEADER_BYTES_MAX: usize = 32 << 20;
 

@@ -3,6 +3,7 @@
 
 #![allow(missing_docs, missing_debug_implementations)]
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use rkyv::{Archive, Deserialize, Serialize};
@@ -13,7 +14,7 @@ use crate::ids::{
 };
 
 /// The state of a run.
-#[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize, serde::Serialize)]
+#[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct Status {
     pub phase: Phase,
     #[serde(rename = "term")]
@@ -33,7 +34,7 @@ pub struct Status {
     /// Mean loss of the last pushes, if there were any.
     pub loss: Option<f32>,
     /// What the scripts of workers measure: the mean of their newest values, by name.
-    #[serde(serialize_with = "by_name")]
+    #[serde(serialize_with = "by_name", deserialize_with = "from_names")]
     pub metrics: Vec<(String, f64)>,
     /// Microseconds since 1970 at which the first push was applied.
     pub first_applied_us: Option<u64>,
@@ -63,8 +64,14 @@ fn by_name<S: serde::Serializer>(metrics: &[(String, f64)], serializer: S) -> Re
     serializer.collect_map(metrics.iter().map(|(name, value)| (name, value)))
 }
 
+fn from_names<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<(String, f64)>, D::Error> {
+    <BTreeMap<String, f64> as serde::Deserialize>::deserialize(deserializer).map(Vec::from_iter)
+}
+
 /// The servers that have a shard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
+)]
 pub struct ReplicaStatus {
     pub shard: ShardId,
     pub primary: ServerId,
@@ -74,7 +81,9 @@ pub struct ReplicaStatus {
 }
 
 /// The state of a run's checkpoints.
-#[derive(Clone, Debug, Default, PartialEq, Archive, Serialize, Deserialize, serde::Serialize)]
+#[derive(
+    Clone, Debug, Default, PartialEq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
+)]
 pub struct CheckpointStatus {
     /// How often the run has been restored.
     pub lineage: Lineage,
@@ -90,7 +99,9 @@ pub struct CheckpointStatus {
 }
 
 /// A checkpoint that is complete.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
+)]
 pub struct Checkpointed {
     pub number: u64,
     /// Microseconds since 1970.
@@ -101,7 +112,9 @@ pub struct Checkpointed {
 }
 
 /// The phase of a run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
     /// Waiting for the planned servers and workers.
@@ -114,7 +127,9 @@ pub enum Phase {
 }
 
 /// The state of a worker.
-#[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize, serde::Serialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
+)]
 pub struct WorkerStatus {
     pub worker: WorkerId,
     pub state: WorkerState,
@@ -137,7 +152,9 @@ pub struct WorkerStatus {
 }
 
 /// The state of a shard, by its last report.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
+)]
 pub struct ShardStatus {
     pub shard: ShardId,
     pub version: Version,
@@ -156,7 +173,9 @@ pub struct ShardStatus {
 }
 
 /// A pull that waits for others.
-#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
+#[derive(
+    Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
+)]
 pub struct Blocked {
     pub shard: ShardId,
     pub worker: WorkerId,
@@ -169,7 +188,9 @@ pub struct Blocked {
 }
 
 /// The state of a worker.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum WorkerState {
     /// It has not joined yet.

@@ -1,10 +1,13 @@
 //! Adds up the bytes exchanged with workers, and the time that shards have worked.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use windlass_common::wire::Meter;
+use windlass_common::recorder::Recorder;
+use windlass_common::wire::{Meter, Profile, Source};
 use windlass_transport::{Connection, Role};
 
 /// What has been measured since the process began.
@@ -13,6 +16,8 @@ pub(crate) struct Meters {
     bytes: Mutex<Inner>,
     /// Time that all shards of this server have worked, in nanoseconds.
     shards_ns: AtomicU64,
+    /// Those of the shards and standbys of this lineage.
+    recorders: Mutex<BTreeMap<Source, Arc<Mutex<Recorder>>>>,
 }
 
 #[derive(Debug, Default)]
@@ -46,6 +51,28 @@ impl Meters {
         });
         inner.open = open;
         Meter { shards_us: self.shards_ns.load(Ordering::Relaxed) / 1000, ..sum }
+    }
+
+    /// A new recorder, which is reported until [`forget_recorders`](Self::forget_recorders).
+    pub(crate) fn recorder(&self, source: Source, has_rounds: bool) -> Arc<Mutex<Recorder>> {
+        let recorder = Arc::new(Mutex::new(Recorder::new(source, has_rounds)));
+        self.recorders.lock().insert(source, Arc::clone(&recorder));
+        recorder
+    }
+
+    /// In the next lineage this server may have other shards.
+    pub(crate) fn forget_recorders(&self) {
+        self.recorders.lock().clear();
+    }
+
+    /// Puts the newest spans into the next profiles.
+    pub(crate) fn sample(&self) {
+        self.recorders.lock().values().for_each(|recorder| recorder.lock().sample(None));
+    }
+
+    /// The profiles to report now.
+    pub(crate) fn profiles(&self) -> Vec<Profile> {
+        self.recorders.lock().values().map(|recorder| recorder.lock().take()).collect()
     }
 
     /// Adds time that a shard has worked.

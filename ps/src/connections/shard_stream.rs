@@ -48,10 +48,8 @@ pub(crate) async fn serve(
     let (answers, outgoing) = mpsc::channel(ANSWERS_MAX + shard.settled_max);
     let peer = connection.peer();
     shard.attach(session, answers.clone(), connection);
-    // Observers get values without loss, whatever the pull codec.
-    let codec = if matches!(peer, Role::Worker(_)) { shard.intake.shape.codecs.pull } else { Codec::F32 };
     let asked = Asked::default();
-    let mut writing = Box::pin(write(envelope, codec, sender, outgoing, asked.clone()));
+    let mut writing = Box::pin(write(envelope, sender, outgoing, asked.clone()));
     let header = AlignedVec::new();
     let mut reader = Reader { session, peer, receiver, shard, pool, answers, asked, header };
     let result = {
@@ -72,9 +70,9 @@ pub(crate) async fn serve(
     result
 }
 
-/// When the worker's latest request for values came, until it is answered.
+/// The worker's latest request for values: when it came, and its codec.
 #[derive(Clone, Default)]
-struct Asked(Arc<Mutex<Option<Instant>>>);
+struct Asked(Arc<Mutex<Option<(Instant, Codec)>>>);
 
 struct Reader {
     session: SessionId,
@@ -136,7 +134,9 @@ impl Reader {
         let Header { run, lineage, membership, worker, incarnation, .. } = header;
         let request =
             Request { session: self.session, run, lineage, worker, membership, incarnation, push, pull };
-        *self.asked.0.lock() = request.pull.is_some().then(Instant::now);
+        if let Some(pull) = &request.pull {
+            *self.asked.0.lock() = Some((Instant::now(), pull.codec));
+        }
         self.shard.request(Event::Request(request)).await;
         Ok(())
     }
@@ -215,7 +215,6 @@ impl Reader {
 /// Writes answers in the order in which the shard gave them.
 async fn write(
     envelope: Envelope,
-    codec: Codec,
     mut sender: FrameSender,
     mut outgoing: mpsc::Receiver<PendingReply>,
     asked: Asked,
@@ -227,9 +226,9 @@ async fn write(
                 residuals.into_iter().map(reply_payload::recall).collect()
             }
             reply => {
-                let ends_it = matches!(reply, Reply::Values { .. } | Reply::Finished { .. });
-                let asked = ends_it.then(|| asked.0.lock().take()).flatten();
-                let held = asked.map_or(Duration::ZERO, |asked| asked.elapsed());
+                // Observers make no such request, and get values without loss.
+                let (held, codec) =
+                    asked.0.lock().map_or((Duration::ZERO, Codec::F32), |(at, codec)| (at.elapsed(), codec));
                 vec![reply_payload::encode(reply, codec, ends.is_none(), held)]
             }
         };

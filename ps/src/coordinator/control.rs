@@ -11,7 +11,8 @@ use tokio::sync::mpsc;
 use windlass_common::ids::ServerId;
 use windlass_common::ids::ShardId;
 use windlass_common::plan::Plan;
-use windlass_common::wire::{Body, Header, Reject, Report, check_metrics};
+use windlass_common::recorder::spans_max;
+use windlass_common::wire::{Body, Header, Profile, Reject, Report, Source, check_metrics};
 use windlass_ps_core::SessionId;
 use windlass_ps_core::coordinator::{Copy, Event};
 use windlass_transport::{Connection, FrameReceiver, FrameSender, Priority, Role};
@@ -87,7 +88,8 @@ impl Reader {
             (Body::JoinWorker { process }, Role::Worker(worker)) => {
                 Event::WorkerJoined { session, worker, process }
             }
-            (Body::Heartbeat { step, local_steps, bytes_up, bytes_down }, Role::Worker(_)) => {
+            (Body::Heartbeat { step, local_steps, bytes_up, bytes_down, profile }, Role::Worker(_)) => {
+                self.profiles(vec![*profile]).await?;
                 Event::Heartbeat { session, step, local_steps, bytes_up, bytes_down }
             }
             (Body::Metrics { metrics }, Role::Worker(_)) => {
@@ -106,6 +108,11 @@ impl Reader {
             (Body::Conclude, Role::Observer) => Event::Conclude { session },
             (Body::Observe, Role::Observer) => Event::ObserverJoined { session },
             (Body::Watch, Role::Observer) => Event::WatcherJoined { session },
+            (Body::WatchProfiles, Role::Observer) => {
+                tell(&self.control.inputs, Input::WantsProfiles(session)).await;
+                Event::WatcherJoined { session }
+            }
+            (Body::Profiles(profiles), Role::Server(_)) => return self.profiles(profiles).await,
             (Body::JoinServer { address, port, copies }, Role::Server(server)) => {
                 return self.server_joined(server, address, port, &copies).await;
             }
@@ -120,6 +127,22 @@ impl Reader {
             (_, peer) => return Err(SessionError::Refused(Reject::NotAllowed { role: peer.to_string() })),
         };
         tell(&self.control.inputs, Input::Event(event)).await;
+        Ok(())
+    }
+
+    /// Passes on profiles, if they are the peer's to report and within their limit.
+    async fn profiles(&self, profiles: Vec<Profile>) -> Result<(), SessionError> {
+        let is_own = |source| match (source, self.peer) {
+            (Source::Worker(worker), Role::Worker(peer)) => worker == peer,
+            (Source::Shard(shard) | Source::Standby(shard), Role::Server(_)) => {
+                shard.0 < self.control.plan.cluster.shards()
+            }
+            _ => false,
+        };
+        if !profiles.iter().all(|p| is_own(p.source) && p.spans.len() <= spans_max(p.source)) {
+            return Err(SessionError::Refused(Reject::NotAllowed { role: self.peer.to_string() }));
+        }
+        tell(&self.control.inputs, Input::Profiles(profiles)).await;
         Ok(())
     }
 

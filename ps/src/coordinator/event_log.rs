@@ -13,10 +13,11 @@ use windlass_common::ids::{
     WorkerId,
 };
 use windlass_common::plan::LogKeeps;
-use windlass_common::wire::{Outcome, Record};
+use windlass_common::wire::{Outcome, Record, Source, Times};
 use windlass_ps_core::Time;
 
 use self::shorten::Shortening;
+use crate::coordinator::curve::CurvePoint;
 use crate::run::directory::RunDirectory;
 
 /// The file's name in the run directory.
@@ -57,6 +58,12 @@ pub(crate) enum LoggedEvent {
     Applied(LoggedPush),
     Late(LoggedPush),
     Void(LoggedPush),
+    Progress(CurvePoint),
+    /// What a worker or shard 0 has spent on these federated rounds since its last such line.
+    Times {
+        source: Source,
+        rounds: Vec<(Step, Times)>,
+    },
     Membership {
         worker: WorkerId,
         what: String,

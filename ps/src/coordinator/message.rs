@@ -6,7 +6,7 @@ use std::time::Duration;
 use crossbeam::channel::{Sender, TrySendError};
 use tokio::sync::mpsc;
 use windlass_common::ids::ShardId;
-use windlass_common::wire::{Begins, Body, Envelope, Replicas, Report, Stop};
+use windlass_common::wire::{Begins, Body, Envelope, Profile, Replicas, Report, Stop};
 use windlass_ps_core::SessionId;
 use windlass_ps_core::coordinator::Event;
 use windlass_transport::Connection;
@@ -31,6 +31,10 @@ pub(crate) enum Input {
     Send { session: SessionId, body: Body },
     /// Something for the coordinator's core.
     Event(Event),
+    /// The observer of this control stream wants profiles.
+    WantsProfiles(SessionId),
+    /// What a worker or another server has measured.
+    Profiles(Vec<Profile>),
     /// A shard's part of the result, slice by slice in order.
     Result { shard: ShardId, report: Report, values: Vec<f32> },
     /// A shard of this process.

@@ -2,9 +2,11 @@
 
 pub(crate) mod control;
 pub(crate) mod counted;
+pub(crate) mod curve;
 pub(crate) mod decisions;
 pub(crate) mod event_log;
 pub(crate) mod message;
+pub(crate) mod profiles;
 pub(crate) mod start;
 mod summary;
 pub(crate) mod thread;

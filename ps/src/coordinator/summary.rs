@@ -168,6 +168,11 @@ impl Tally {
         Self { mode: plan.mode.to_string(), by_client: plan.mode.local().is_some(), ..Self::default() }
     }
 
+    /// Examples whose gradients were computed for pushes that changed nothing.
+    pub(crate) fn wasted(&self) -> u64 {
+        self.wasted
+    }
+
     fn client(&mut self, client: ClientId) -> &mut ClientTally {
         self.clients.entry(client.0).or_insert(ClientTally { client: client.0, ..ClientTally::default() })
     }

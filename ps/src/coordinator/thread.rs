@@ -1,6 +1,9 @@
 //! Drives the coordinator's core on a thread of its own: sends its orders, and logs its decisions.
 
+mod telemetry;
+
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
@@ -15,10 +18,13 @@ use windlass_transport::{Connection, Role};
 
 use crate::checkpoint::writer::{CheckpointWriter, ManifestState, WrittenPart};
 use crate::clock;
+use crate::connections::meter::Meters;
 use crate::coordinator::counted::Counted;
+use crate::coordinator::curve::Curve;
 use crate::coordinator::decisions::{DECISIONS_FILE, Decisions};
 use crate::coordinator::event_log::{EventLog, LogLine, LoggedEvent, LoggedRound};
 use crate::coordinator::message::{Input, LineageEnd, Outgoing, PlacedShards, PlacementOnce, in_words};
+use crate::coordinator::profiles::Profiles;
 use crate::coordinator::start::LineageStart;
 use crate::coordinator::summary::Tally;
 use crate::run::directory::RunDirectory;
@@ -36,6 +42,7 @@ struct Session {
     connection: Connection,
     /// Whether its peer takes part.
     is_welcome: bool,
+    wants_profiles: bool,
 }
 
 /// The checkpoint writer, and the location that it writes to.
@@ -54,6 +61,7 @@ pub(crate) fn spawn(
     start: LineageStart,
     directory: RunDirectory,
     checkpoints: CheckpointTarget,
+    meters: Arc<Meters>,
     (to_itself, inputs): (Sender<Input>, Receiver<Input>),
     (settle, placement, ended): (mpsc::Sender<PlacedShards>, PlacementOnce, oneshot::Sender<LineageEnd>),
 ) -> std::io::Result<()> {
@@ -98,6 +106,10 @@ pub(crate) fn spawn(
         effects: Vec::new(),
         undecided: String::new(),
         unwritten: String::new(),
+        meters,
+        profiles: Profiles::default(),
+        curve: Curve::default(),
+        next_alive: Instant::now() + ALIVE_EVERY,
         ended: Some(ended),
     };
     std::thread::Builder::new().name("coordinator".into()).spawn(move || thread.run(&inputs))?;
@@ -141,6 +153,11 @@ struct Thread {
     undecided: String,
     /// What those who watch the run were told of logs that cannot be written.
     unwritten: String,
+    /// What the shards of this process measure.
+    meters: Arc<Meters>,
+    profiles: Profiles,
+    curve: Curve,
+    next_alive: Instant,
     /// Taken when this lineage of the run ends.
     ended: Option<oneshot::Sender<LineageEnd>>,
 }
@@ -148,7 +165,6 @@ struct Thread {
 impl Thread {
     fn run(mut self, inputs: &Receiver<Input>) {
         let mut next_tick = Instant::now() + TICK;
-        let mut next_alive = Instant::now() + ALIVE_EVERY;
         while self.ended.is_some() {
             match inputs.recv_deadline(next_tick.min(self.deadline(next_tick))) {
                 Ok(input) => self.take(input),
@@ -159,25 +175,18 @@ impl Thread {
             if now >= next_tick || now >= self.deadline(next_tick) {
                 next_tick = now + TICK;
                 self.handle(Event::Tick);
+                if self.ended.is_some() {
+                    self.tick_telemetry();
+                }
                 self.log.flush();
                 self.shorten_log();
                 self.tell_unwritten();
                 self.tell_logged();
             }
-            if now >= next_alive {
-                next_alive = now + ALIVE_EVERY;
+            if now >= self.next_alive {
+                self.next_alive = now + ALIVE_EVERY;
                 self.tell_alive();
             }
-        }
-    }
-
-    /// Sent by this thread itself, since it is this thread that must be alive.
-    fn tell_alive(&mut self) {
-        let waits = |s: &Session| s.is_welcome && !matches!(s.connection.peer(), Role::Observer);
-        let waiting: Vec<SessionId> =
-            self.sessions.iter().filter(|(_, s)| waits(s)).map(|(id, _)| *id).collect();
-        for session in waiting {
-            self.send(session, Body::Alive);
         }
     }
 
@@ -190,10 +199,15 @@ impl Thread {
     fn take(&mut self, input: Input) {
         match input {
             Input::Attach { session, outgoing, connection } => {
-                let attached = Session { outgoing, connection, is_welcome: false };
+                let attached = Session { outgoing, connection, is_welcome: false, wants_profiles: false };
                 self.sessions.insert(session, attached);
             }
             Input::Send { session, body } => self.send(session, body),
+            Input::WantsProfiles(session) => {
+                self.sessions.entry(session).and_modify(|session| session.wants_profiles = true);
+                self.next_alive = Instant::now();
+            }
+            Input::Profiles(profiles) => self.take_profiles(profiles),
             Input::Event(event) => {
                 if let Event::Report { shard, report: Report::Records(records) } = &event {
                     self.note(*shard, records);
@@ -231,6 +245,9 @@ impl Thread {
                 continue;
             }
             *last = record.number;
+            if shard == ShardId(0) {
+                self.curve.add(record);
+            }
             let line = LogLine::of_push(shard, record);
             self.tally.take(&line);
             self.log.write(&line);
@@ -350,6 +367,7 @@ impl Thread {
                     Stop::Completed => "completed".to_owned(),
                     Stop::Failed { reason } => reason.clone(),
                 };
+                self.end_telemetry();
                 self.log_event(LoggedEvent::Ended { reason });
                 // That of a complete run is written with its result.
                 if stop != Stop::Completed
@@ -485,7 +503,7 @@ impl Thread {
     }
 
     fn send(&mut self, session: SessionId, mut body: Body) {
-        let Some(Session { outgoing, connection, is_welcome }) = self.sessions.get_mut(&session) else {
+        let Some(Session { outgoing, connection, is_welcome, .. }) = self.sessions.get_mut(&session) else {
             return;
         };
         *is_welcome |= matches!(body, Body::Welcome(_));

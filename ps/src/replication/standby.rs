@@ -17,10 +17,12 @@ use windlass_ps_core::rules::rules;
 use windlass_ps_core::store::Shape;
 use windlass_transport::{FrameReceiver, FrameSender, Pool};
 
+use crate::clock;
 use crate::connections::error::SessionError;
 use crate::connections::push_payload::{Gradient, PushReader};
 use crate::runtime::at_length;
 use crate::shard::AT_ONCE_MAX;
+use crate::shard::profiler::{Profiled, Profiler};
 
 /// A standby, and the replication stream that it follows.
 struct Copy {
@@ -28,6 +30,7 @@ struct Copy {
     standby: Option<Standby<Gradient>>,
     /// The number of the stream that counts: the newest that the primary has opened.
     stream: u64,
+    profiler: Profiler,
 }
 
 /// A handle to a standby.
@@ -47,9 +50,10 @@ impl StandbyHandle {
         plan: Arc<Plan>,
         shard: ShardId,
         standby: Standby<Gradient>,
+        profiler: Profiler,
     ) -> Result<Self, PlanError> {
         let shape = Arc::new(Shape::new(&plan.placement()?, shard, plan.codecs));
-        let copy = Arc::new(Mutex::new(Copy { standby: Some(standby), stream: 0 }));
+        let copy = Arc::new(Mutex::new(Copy { standby: Some(standby), stream: 0, profiler }));
         // If this shard is promoted it has a standby of its own, which needs the payloads.
         let decodes = rules(&plan).0.decodes(plan.codecs.push);
         Ok(Self { plan, copy, intake: PushReader { shape, keeps: true, decodes } })
@@ -82,7 +86,12 @@ impl StandbyHandle {
         if copy.stream != of {
             return None;
         }
-        Some(copy.standby.as_mut()?.take(&self.plan, lineage, number, log_entry, floats))
+        let (begun, work) = (clock::now(), Profiled::entry(&log_entry));
+        let taken = copy.standby.as_mut()?.take(&self.plan, lineage, number, log_entry, floats);
+        if let Some(work) = work {
+            copy.profiler.record(work, begun, clock::now());
+        }
+        Some(taken)
     }
 }
 

@@ -170,6 +170,7 @@ async fn lineage(
         start,
         directory.clone(),
         CheckpointTarget { checkpoint_writer: checkpoint_writer.clone(), location: checkpoints.to_owned() },
+        Arc::clone(&process.host.meters),
         (inputs.clone(), receiver),
         (settle.clone(), Arc::clone(&placement), ended),
     )

@@ -18,6 +18,8 @@ pub const PLAN_FILE: &str = "plan.toml";
 pub const MODEL_FILE: &str = "model.safetensors";
 /// The summary's file in the run directory.
 pub const SUMMARY_FILE: &str = "summary.json";
+/// The last status's file in the run directory.
+pub const STATUS_FILE: &str = "last-status.json";
 
 /// The plan that a run was begun with.
 ///
@@ -61,6 +63,10 @@ impl RunDirectory {
     pub(crate) fn write_summary(&self, summary: &impl serde::Serialize) -> io::Result<()> {
         let text = serde_json::to_string_pretty(summary).map_err(io::Error::from)?;
         self.write(SUMMARY_FILE, text.as_bytes()).map_err(io::Error::other)
+    }
+
+    pub(crate) fn write_status(&self, status: &impl serde::Serialize) -> anyhow::Result<()> {
+        self.write(STATUS_FILE, &serde_json::to_vec(status)?)
     }
 
     /// Writes the model with the variables' own names. `shards` holds each shard's slices end to end.

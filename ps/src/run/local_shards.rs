@@ -7,8 +7,8 @@ use std::thread::JoinHandle;
 use windlass_checkpoint::Store;
 use windlass_common::exit::Exit;
 use windlass_common::ids::{ServerId, ShardId};
-use windlass_common::plan::Plan;
-use windlass_common::wire::{Begins, Envelope, Replicas, Report};
+use windlass_common::plan::{Mode, Plan};
+use windlass_common::wire::{Begins, Envelope, Replicas, Report, Source};
 use windlass_process::{Failure, OrExit};
 use windlass_ps_core::coordinator::Copy;
 use windlass_ps_core::replica::Standby;
@@ -22,6 +22,7 @@ use crate::connections::push_payload::Gradient;
 use crate::replication::primary::{self, Route};
 use crate::replication::standby::StandbyHandle;
 use crate::shard::message::ShardMessage;
+use crate::shard::profiler::Profiler;
 use crate::shard::update_pool::UpdatePool;
 use crate::shard::{self, ShardHandle};
 
@@ -125,7 +126,11 @@ impl LocalShards {
             let mut shard = shard_of(life, id, kept.remove(&id), &mut early)?;
             self.update_pool.iter().for_each(|update_pool| shard.lend(update_pool.clone()));
             let of = (Arc::clone(&self.meters), life.plan.heterogeneity.link_rate.is_some());
-            let (link, thread) = shard::spawn(id, shard, early, of, tell(id)).or_exit(Exit::System)?;
+            // Every shard has the same rounds, so that the times of one stand for all.
+            let has_rounds = id == ShardId(0) && matches!(life.plan.mode, Mode::Fedavg(_));
+            let profiler = Profiler::new(self.meters.recorder(Source::Shard(id), has_rounds));
+            let (link, thread) =
+                shard::spawn(id, shard, early, of, profiler, tell(id)).or_exit(Exit::System)?;
             self.primaries.push((id, thread));
             shards.push((id, link));
         }
@@ -135,7 +140,8 @@ impl LocalShards {
         for (id, replicas) in (0..).map(ShardId).zip(&life.placement) {
             if replicas.standby == Some(self.id) {
                 let standby = Standby::new(life.envelope.run, life.envelope.lineage, id);
-                let link = StandbyHandle::new(Arc::clone(&plan), id, standby);
+                let profiler = Profiler::new(self.meters.recorder(Source::Standby(id), false));
+                let link = StandbyHandle::new(Arc::clone(&plan), id, standby, profiler);
                 standbys.push((id, link.or_exit(Exit::Input)?));
             }
         }
@@ -169,6 +175,7 @@ impl LocalShards {
     /// Ends the threads of a lineage, and keeps the state of their shards for the next one.
     pub(crate) fn stop(&mut self, served: &ServedShards) {
         self.replication = None;
+        self.meters.forget_recorders();
         served.shards.iter().for_each(|(_, link)| link.stop());
         for (id, link) in &served.standbys {
             if let Some(standby) = link.stop() {

@@ -242,6 +242,10 @@ async fn lineage(server: &mut ShardServer<'_>, within: Duration) -> Result<End, 
             }
             message = next(&mut receiver, &mut buffer) => match message {
                 Ok(Header { body: Body::Alive, .. }) => heard.as_mut().reset(Instant::now() + silence),
+                Ok(Header { body: Body::Sample, .. }) => {
+                    heard.as_mut().reset(Instant::now() + silence);
+                    shared.meters.sample();
+                }
                 Ok(Header { body: Body::Order { shard, order }, .. }) => {
                     heard.as_mut().reset(Instant::now() + silence);
                     if let Some((_, link)) = shared.shards().iter().find(|(id, _)| *id == shard) {
@@ -356,8 +360,14 @@ async fn report(
             }
         };
         let mut bodies = Vec::new();
+        if let Some((_, ShardMessage::Final { .. })) = message {
+            shared.meters.sample();
+        }
         if !matches!(message, Some((_, ShardMessage::Report(_)))) {
             bodies.push((Body::ServerReport(shared.meters.total()), Vec::new()));
+            // One by one, since those of many shards would not fit into a message.
+            let profiles = shared.meters.profiles().into_iter();
+            bodies.extend(profiles.map(|profile| (Body::Profiles(vec![profile]), Vec::new())));
         }
         match message {
             Some((shard, ShardMessage::Report(report))) => {

@@ -16,6 +16,7 @@ use crate::clock;
 use crate::connections::meter::Meters;
 use crate::connections::push_payload::Gradient;
 use crate::shard::message::{Input, PendingReply, ShardMessage};
+use crate::shard::profiler::{Profiled, Profiler};
 use crate::shard::replica_log::NumberedEntry;
 
 /// Records go to the coordinator when there are this many, or at the next tick.
@@ -52,6 +53,7 @@ pub(super) struct ShardExecutor {
     /// reported.
     full_at: Option<u64>,
     meters: Arc<Meters>,
+    profiler: Profiler,
     /// Messages for the coordinator, in order.
     pub(super) outbox: Vec<ShardMessage>,
 }
@@ -63,6 +65,7 @@ impl ShardExecutor {
         early: Vec<Effect>,
         queue: Receiver<Input>,
         (meters, has_links): (Arc<Meters>, bool),
+        profiler: Profiler,
     ) -> Self {
         let sends_receipts = shard.receipts_matter();
         let mut desk = Self {
@@ -77,6 +80,7 @@ impl ShardExecutor {
             sends_receipts,
             full_at: None,
             meters,
+            profiler,
             outbox: Vec::new(),
         };
         desk.act();
@@ -89,7 +93,11 @@ impl ShardExecutor {
         if let Event::Closed { session } = event {
             self.sessions.remove(&session);
         }
-        self.shard.handle(clock::now(), event, &mut self.effects);
+        let (now, work) = (clock::now(), Profiled::event(&event));
+        self.shard.handle(now, event, &mut self.effects);
+        if let Some(work) = work {
+            self.profiler.record(work, now, clock::now());
+        }
         self.act();
         let is_far_behind = self.gate.unconfirmed() > UNCONFIRMED_MAX;
         if is_far_behind && self.standby.is_some() && !self.gate.is_shut() {

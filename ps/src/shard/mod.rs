@@ -7,6 +7,7 @@
 
 pub(crate) mod executor;
 pub(crate) mod message;
+pub(crate) mod profiler;
 pub(crate) mod replica_log;
 pub(crate) mod update_pool;
 
@@ -27,6 +28,7 @@ use crate::connections::meter::Meters;
 use crate::connections::push_payload::{Gradient, PushReader};
 use crate::shard::executor::ShardExecutor;
 use crate::shard::message::{Input, PendingReply, ShardMessage};
+use crate::shard::profiler::Profiler;
 use crate::shard::replica_log::NumberedEntry;
 
 /// Requests that may wait for a shard. A session that finds no room stops reading its stream.
@@ -179,13 +181,14 @@ pub(crate) fn spawn(
     shard: Shard<Gradient>,
     early: Vec<Effect>,
     (meters, has_links): (Arc<Meters>, bool),
+    profiler: Profiler,
     tell: impl FnMut(ShardMessage) + Send + 'static,
 ) -> std::io::Result<(ShardHandle, JoinHandle<Shard<Gradient>>)> {
     let (inputs, receiver) = channel::bounded(REQUESTS_MAX + ORDERS_MAX);
     let (keeps, decodes) = (shard.is_replicated(), shard.decodes());
     let settled_max = shard.held_max();
     let intake = PushReader { shape: Arc::new(shard.shape().clone()), keeps, decodes };
-    let desk = ShardExecutor::new(shard, early, receiver.clone(), (meters, has_links));
+    let desk = ShardExecutor::new(shard, early, receiver.clone(), (meters, has_links), profiler);
     let desk = Arc::new(Mutex::new(Some(desk)));
     let places = Arc::new(Semaphore::new(REQUESTS_MAX));
     let (at_work, thread) = (Arc::clone(&desk), thread::Builder::new().name(format!("shard-{}", id.0)));

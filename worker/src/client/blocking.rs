@@ -28,6 +28,7 @@ use super::gradient_buffers::Gradient;
 use super::io_driver::IoDriver;
 use super::request::{Ahead, Next, Pushed};
 use super::streaming::{Done, GradientChunk, StreamedValues, ValuesChunk};
+use super::timeline::Timeline;
 use super::timing::HeldTime;
 use super::{Client, Describe, JoinOptions, PushResult, Work};
 
@@ -41,6 +42,7 @@ pub struct BlockingClient {
     spare: Option<Gradient>,
     clients: Vec<ClientId>,
     assigned: Arc<[ClientId]>,
+    timeline: Arc<Timeline>,
     // Dropped last: what is above may have tasks of its runtime.
     driver: Arc<IoDriver>,
 }
@@ -157,12 +159,12 @@ impl BlockingClient {
         let driver = Arc::new(IoDriver::new().map_err(ClientError::Thread)?);
         let mut client = driver.drive(interrupted.or(Client::join_by(options, describe)))?;
         let (plan, worker, values) = (client.plan().clone(), client.worker(), client.values().len());
-        let assigned = client.assigned();
+        let (assigned, timeline) = (client.assigned(), Arc::clone(&client.timeline));
         interrupted.stays =
             plan.cluster.membership == Membership::Fixed && plan.checkpoints.every != Every::Never;
         interrupted.run_ends = Arc::clone(&client.run_ends);
         let place = Place::Here(Box::new(Inner { client, interrupted }));
-        Ok(Self { plan, worker, values, place, spare: None, clients: Vec::new(), assigned, driver })
+        Ok(Self { plan, worker, values, place, spare: None, clients: Vec::new(), assigned, timeline, driver })
     }
 
     /// The run's configuration.
@@ -266,7 +268,7 @@ impl BlockingClient {
         values: &mut [f32],
     ) -> Result<(), ClientError> {
         let client = ClientId(self.worker.0);
-        here(&mut self.place, &self.driver)?.client.encode_part(is_first.then_some(client), from, values);
+        self.client()?.encode_part(is_first.then_some(client), from, values);
         Ok(())
     }
 
@@ -284,30 +286,25 @@ impl BlockingClient {
         variable: Range<usize>,
         product: &Product<'_>,
     ) -> Result<(), ClientError> {
-        here(&mut self.place, &self.driver)?.client.encode_product(variable, product);
+        self.client()?.encode_product(variable, product);
         Ok(())
     }
 
     /// As [`push_pull`](Self::push_pull), for whoever cannot compute a gradient again: if the step goes on
-    /// without its push on some shard, since a server was lost, it is pushed once more. `rate` is that of
-    /// [`Client::set_rate`].
+    /// without its push on some shard, since a server was lost, it is pushed once more. The gradient is
+    /// given in pieces, end to end. `rate` is that of [`Client::set_rate`].
     ///
     /// # Errors
     /// As [`Client::push_pull`].
     pub fn push_pull_surely(
         &mut self,
-        gradient: &[f32],
+        gradient: &[&[f32]],
         (work, rate): (Work, Option<f32>),
         values: &mut [f32],
     ) -> Result<Next, ClientError> {
-        here(&mut self.place, &self.driver)?.client.set_rate(rate);
+        self.client()?.set_rate(rate);
         loop {
-            let mut copy = self.gradient();
-            if copy.len() != gradient.len() {
-                return Err(ClientError::Length { expected: copy.len(), found: gradient.len() });
-            }
-            copy.copy_from_slice(gradient);
-            let step = here(&mut self.place, &self.driver)?.client.step();
+            let (copy, step) = (self.gradient_of(gradient)?, self.client()?.step());
             match self.push_pull(copy, work, values)? {
                 Next::Step(next) if next == step => {}
                 next => return Ok(next),
@@ -341,6 +338,11 @@ impl BlockingClient {
             Place::Here(inner) => Some(inner.client.local_steps()),
             Place::Behind(_) | Place::Nowhere => None,
         }
+    }
+
+    /// The spans of this worker, for a program that has another thread exchange while it computes.
+    pub fn timeline(&self) -> &Arc<Timeline> {
+        &self.timeline
     }
 
     /// As [`Client::log`].
@@ -416,18 +418,18 @@ impl BlockingClient {
 
     /// As [`Client::compute_ahead`].
     pub(crate) fn compute_ahead(&mut self) -> Result<(), ClientError> {
-        here(&mut self.place, &self.driver)?.client.compute_ahead();
+        self.client()?.compute_ahead();
         Ok(())
     }
 
     /// As [`Client::ahead`].
     pub(crate) fn ahead(&mut self) -> Result<Ahead, ClientError> {
-        Ok(here(&mut self.place, &self.driver)?.client.ahead())
+        Ok(self.client()?.ahead())
     }
 
     /// The gradient that was computed ahead is not to be pushed.
     pub(crate) fn throw_away(&mut self) -> Result<(), ClientError> {
-        here(&mut self.place, &self.driver)?.client.core.throw_away();
+        self.client()?.core.throw_away();
         Ok(())
     }
 
@@ -458,6 +460,7 @@ impl BlockingClient {
         &mut self,
         Behind(mut told): Behind,
     ) -> Result<(Next, Floats, HeldTime), ClientError> {
+        self.timeline.catches_up(std::time::Instant::now());
         here(&mut self.place, &self.driver)?;
         self.take_stock();
         let (next, values, hold) = told.try_recv().map_err(|_| ClientError::Interrupted)?;
@@ -478,9 +481,29 @@ impl BlockingClient {
     {
         here(&mut self.place, &self.driver)?;
         if let Place::Here(inner) = std::mem::replace(&mut self.place, Place::Nowhere) {
+            self.timeline.goes_behind();
             self.place = Place::Behind(self.driver.spawn(exchange(inner)));
         }
         Ok(())
+    }
+
+    /// The client, once an exchange that goes on behind the computation has ended.
+    pub(super) fn client(&mut self) -> Result<&mut Client, ClientError> {
+        Ok(&mut here(&mut self.place, &self.driver)?.client)
+    }
+
+    /// A gradient of these pieces, end to end.
+    pub(super) fn gradient_of(&mut self, pieces: &[&[f32]]) -> Result<Gradient, ClientError> {
+        let found = pieces.iter().map(|piece| piece.len()).sum();
+        if found != self.values {
+            return Err(ClientError::Length { expected: self.values, found });
+        }
+        let (mut gradient, mut start) = (self.gradient(), 0);
+        for piece in pieces {
+            gradient[start..start + piece.len()].copy_from_slice(piece);
+            start += piece.len();
+        }
+        Ok(gradient)
     }
 
     /// What is known after an exchange.

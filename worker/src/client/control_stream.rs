@@ -6,26 +6,25 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use rkyv::util::AlignedVec;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 use windlass_common::ids::{ClientId, MembershipVersion, ServerId, ShardId, Step, WorkerId};
 use windlass_common::plan::Plan;
 use windlass_common::wire::{
-    Begins, Body, Envelope, HEADER_BYTES_MAX, Header, Reject, Status, Stop, Welcome,
+    Begins, Body, Envelope, HEADER_BYTES_MAX, Header, Profile, Reject, Status, Stop, Welcome,
 };
 use windlass_transport::{Connection, Endpoint, FrameReceiver, FrameSender, Priority, Role};
 use windlass_worker_core::Event;
 
 use super::error::ClientError;
+use super::heartbeat::Heartbeat;
 use super::timeouts::Patience;
 
 /// Who is at the other end of a control stream.
 pub(crate) const COORDINATOR: &str = "the coordinator";
 /// The pause before it is asked again.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
-/// A worker says at least this often that it lives, and four times in each lease.
-const HEARTBEAT_MAX: Duration = Duration::from_secs(2);
 
 /// What has come on the control stream since joining.
 #[derive(Clone, Debug)]
@@ -47,6 +46,15 @@ pub(crate) struct AssignedClients {
     pub(crate) clients: Arc<[ClientId]>,
 }
 
+/// What the coordinator says of profiles.
+#[derive(Debug, Default)]
+pub(crate) struct Sampling {
+    /// It asks a worker for a sample.
+    asked: Notify,
+    /// The newest that it has sent an observer, until they are taken.
+    pub(crate) profiles: parking_lot::Mutex<Option<Vec<Profile>>>,
+}
+
 /// Membership in a run.
 #[derive(Debug)]
 pub(crate) struct ControlStream {
@@ -55,6 +63,7 @@ pub(crate) struct ControlStream {
     pub(crate) welcome: Welcome,
     pub(crate) told: watch::Receiver<CoordinatorMessage>,
     pub(crate) assigned: watch::Receiver<AssignedClients>,
+    pub(crate) sampling: Arc<Sampling>,
     /// For the coordinator.
     pub(crate) patience: Patience,
     coordinator: Connection,
@@ -103,8 +112,11 @@ impl ControlStream {
     ) -> Result<Self, ClientError> {
         let connection = endpoint.connect_to(coordinator, Role::Server(ServerId(0)), within).await?;
         // An observer is told how the run stands from the first moment.
-        let silence =
-            if let Body::Observe | Body::Watch = joining { patience.status } else { patience.silence };
+        let silence = if let Body::Observe | Body::Watch | Body::WatchProfiles = joining {
+            patience.status
+        } else {
+            patience.silence
+        };
         let (mut control, mut receiver) =
             open_stream(&connection, Priority::High, COORDINATOR, silence).await?;
         let mut buffer = AlignedVec::new();
@@ -124,7 +136,14 @@ impl ControlStream {
         let (tell, told) = watch::channel(CoordinatorMessage::Nothing);
         let clients = welcome.clients.as_slice().into();
         let (host, assigned) = watch::channel(AssignedClients { membership: envelope.membership, clients });
-        tokio::spawn(listen(receiver, buffer, silence, (tell, host, Arc::clone(run_ends))));
+        let sampling = Arc::default();
+        tokio::spawn(listen(
+            receiver,
+            buffer,
+            silence,
+            Arc::clone(&sampling),
+            (tell, host, Arc::clone(run_ends)),
+        ));
         let step = Arc::new(AtomicU64::new(welcome.next.step.0));
         let control = Arc::new(Mutex::new(control));
         Ok(Self {
@@ -133,6 +152,7 @@ impl ControlStream {
             welcome,
             told,
             assigned,
+            sampling,
             patience: Patience { silence, ..patience },
             coordinator: connection,
             control,
@@ -142,20 +162,14 @@ impl ControlStream {
     }
 
     /// Says from now on that this worker lives, as long as this session does.
-    pub(crate) fn beat(&mut self, connections: &[Connection], local_steps: &Arc<AtomicU64>) {
-        let every = (Duration::from_secs(self.plan.cluster.lease_s) / 4).min(HEARTBEAT_MAX);
+    pub(crate) fn beat(&mut self, mut heartbeat: Heartbeat) {
         let (control, step, envelope) = (Arc::clone(&self.control), Arc::clone(&self.step), self.envelope);
-        let (connections, local_steps) = (connections.to_vec(), Arc::clone(local_steps));
+        let sampling = Arc::clone(&self.sampling);
         let heart = tokio::spawn(async move {
             let mut buffer = AlignedVec::new();
             loop {
-                tokio::time::sleep(every).await;
-                let meters = connections.iter().map(Connection::stats);
-                let (bytes_up, bytes_down) = meters
-                    .fold((0, 0), |(up, down), meter| (up + meter.wire_sent, down + meter.wire_received));
-                let step = Step(step.load(Ordering::Relaxed));
-                let local_steps = local_steps.load(Ordering::Relaxed);
-                let header = envelope.header(Body::Heartbeat { step, local_steps, bytes_up, bytes_down });
+                heartbeat.due(&sampling.asked).await;
+                let header = envelope.header(heartbeat.body(Step(step.load(Ordering::Relaxed))));
                 let sent = send(&mut *control.lock().await, &mut buffer, header, COORDINATOR).await;
                 if let Err(error) = sent {
                     // Whoever waits for the coordinator learns it from what the coordinator does not say.
@@ -237,12 +251,13 @@ impl ControlStream {
         send(&mut control, &mut AlignedVec::new(), header, COORDINATOR).await
     }
 
-    /// Sends the last message and waits until the coordinator has it, but no longer than `within`.
-    pub(crate) async fn say_last(&mut self, body: Body, within: Duration) -> Result<(), ClientError> {
-        let header = self.envelope.header(body);
+    /// Sends the last messages and waits until the coordinator has them, but no longer than `within`.
+    pub(crate) async fn say_last(&mut self, bodies: Vec<Body>, within: Duration) -> Result<(), ClientError> {
         let said = timeout(within, async {
             let mut control = self.control.lock().await;
-            send(&mut control, &mut AlignedVec::new(), header, COORDINATOR).await?;
+            for body in bodies {
+                send(&mut control, &mut AlignedVec::new(), self.envelope.header(body), COORDINATOR).await?;
+            }
             control.finish().map_err(|e| ClientError::lost(COORDINATOR, e))?;
             Ok::<_, ClientError>(control)
         });
@@ -300,6 +315,7 @@ async fn listen(
     mut receiver: FrameReceiver,
     mut buffer: AlignedVec<16>,
     silence: Duration,
+    sampling: Arc<Sampling>,
     (tell, host, run_ends): (
         watch::Sender<CoordinatorMessage>,
         watch::Sender<AssignedClients>,
@@ -325,6 +341,14 @@ async fn listen(
                     CoordinatorMessage::Stop(Stop::Failed { reason: reason.to_string() })
                 }
                 Body::NotYet { .. } | Body::Alive => continue,
+                Body::Sample => {
+                    sampling.asked.notify_one();
+                    continue;
+                }
+                Body::Profiles(profiles) => {
+                    *sampling.profiles.lock() = Some(profiles);
+                    continue;
+                }
                 Body::Ending => {
                     run_ends.store(true, Ordering::Relaxed);
                     continue;

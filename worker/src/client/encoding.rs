@@ -23,7 +23,7 @@ impl Client {
             self.encoder.begin_parts(client, self.core.step());
         }
         self.encoder.encode_part(from, values);
-        self.times.encoded_since(begun);
+        self.encoded_since(begun);
     }
 
     /// As [`Encoder::takes_product`](windlass_worker_core::Encoder::takes_product).
@@ -36,18 +36,24 @@ impl Client {
     pub(crate) fn encode_product(&mut self, variable: Range<usize>, product: &Product<'_>) {
         let begun = Instant::now();
         self.encoder.encode_product(variable, product);
-        self.times.encoded_since(begun);
+        self.encoded_since(begun);
     }
 
     /// A gradient that is all there, encoded.
     pub(super) fn outgoing(&mut self, mut gradient: Gradient, work: Work) -> OutgoingPush {
         let begun = Instant::now();
         let encoded = self.encoder.encode(&mut gradient, work.client, self.core.step());
-        self.times.encoded_since(begun);
+        self.encoded_since(begun);
         let gradient = self.gradients.lend(gradient);
         OutgoingPush::Whole(match encoded {
             Some(encoded) => PushPayload::encoded(encoded),
             None => PushPayload::as_it_is(gradient, &self.cuts),
         })
+    }
+
+    fn encoded_since(&mut self, begun: Instant) {
+        let took = begun.elapsed();
+        self.times.encoding += took;
+        self.timeline.encoded(took);
     }
 }

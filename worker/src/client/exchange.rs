@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::task::Poll;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, try_join, try_join_all};
 use parking_lot::Mutex;
@@ -22,6 +22,7 @@ use super::request::Next;
 use super::shard_replies::ShardReply;
 use super::shard_stream::{ResidualsToSend, connect};
 use super::streamed_push::OutgoingPush;
+use super::timeline::Exchanged;
 use super::timeouts::{REJOINS_MAX, WORD};
 use super::timing::HeldTime;
 
@@ -37,6 +38,8 @@ impl Client {
     ) -> Result<Next, ClientError> {
         let mut effects = Vec::new();
         self.times.hold = HeldTime::default();
+        self.timeline.begin(Instant::now());
+        let pushed = if let Event::Push { work, .. } = &event { Some(work.client) } else { None };
         self.core.handle(event, &mut effects);
         if !effects.iter().any(|effect| matches!(effect, Effect::Send { push: Some(_), .. })) {
             // No shard asks for what is still being made.
@@ -53,9 +56,13 @@ impl Client {
                 answered = Err(why.unwrap_or_else(|_| lost()));
             }
             match answered {
-                Ok(Some(next)) => return Ok(next),
                 Ok(None) if self.core.is_busy() => {}
-                Ok(None) => return Ok(Next::Step(self.core.step())),
+                Ok(next) => {
+                    let step = self.core.step();
+                    self.timeline
+                        .end(Instant::now(), Exchanged { pushed, held: self.times.hold.0, next: step });
+                    return Ok(next.unwrap_or(Next::Step(step)));
+                }
                 Err(error) if error.is_passing() && rejoins < REJOINS_MAX => {
                     sink.break_off();
                     // What had been said of the push before the break is not said again.
@@ -268,7 +275,7 @@ impl Client {
         }
         (self.connections, self.links) =
             connect(&self.endpoint, &self.session, &self.placement, within, patience.silence).await?;
-        self.session.beat(&self.connections, &self.local_steps);
+        self.session.beat(self.heartbeat());
         effects.clear();
         self.core.handle(self.session.admitted(), effects);
         if self.core.is_done() {

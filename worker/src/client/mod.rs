@@ -10,14 +10,17 @@ mod encoding;
 mod error;
 mod exchange;
 mod gradient_buffers;
+mod heartbeat;
 mod io_driver;
 mod moments;
+mod overlapped;
 mod push_payload;
 mod request;
 pub(crate) mod shard_replies;
 pub(crate) mod shard_stream;
 mod streamed_push;
 pub(crate) mod streaming;
+mod timeline;
 mod timeouts;
 mod timing;
 mod values_encoding;
@@ -33,7 +36,7 @@ use windlass_common::ids::{ClientId, Step, VariableId, WorkerId};
 use windlass_common::kernels::floats::Floats;
 use windlass_common::layout::Layout;
 use windlass_common::placement::Placement;
-use windlass_common::plan::Plan;
+use windlass_common::plan::{Mode, Plan};
 use windlass_common::slice_map::SliceMap;
 use windlass_common::wire::{Body, Reject, WorkerReport, check_metrics};
 use windlass_transport::{Connection, Endpoint, Identity, IdentityError, Limits, Meter, Pool, Role};
@@ -47,13 +50,16 @@ pub use blocking::BlockingClient;
 pub use error::ClientError;
 pub use gradient_buffers::Gradient;
 pub(crate) use moments::Describe;
+pub use overlapped::OverlappedPush;
 pub use request::Next;
 pub(crate) use request::Pushed;
+pub use timeline::Timeline;
 pub use timeouts::{FAREWELL, LEAVE_WITHIN, Patience, SILENCE_MAX, STATUS_SILENCE_MAX};
 
 use crate::client::control_stream::{AssignedClients, ControlStream, joining};
 use crate::client::destination::Destination;
 use crate::client::gradient_buffers::Gradients;
+use crate::client::heartbeat::Heartbeat;
 use crate::client::push_payload::PushPayload;
 use crate::client::request::Ahead;
 use crate::client::shard_stream::{ShardStream, connect};
@@ -126,6 +132,7 @@ pub struct Client {
     pool: Pool,
     encoder: Encoder,
     times: ClientTiming,
+    timeline: Arc<Timeline>,
 }
 
 impl Client {
@@ -181,7 +188,9 @@ impl Client {
             };
             let layout = session.plan.layout().map_err(windlass_common::plan::PlanError::from)?;
             let local_steps = Arc::default();
-            session.beat(&connections, &local_steps);
+            let has_rounds = matches!(session.plan.mode, Mode::Fedavg(_));
+            let timeline = Arc::new(Timeline::new(session.envelope.worker, has_rounds));
+            session.beat(Heartbeat::new(&session.plan, &connections, &local_steps, &timeline));
             let mut core = Worker::new(links.len(), AckPolicy::of(&session.plan));
             core.handle(session.admitted(), &mut Vec::new());
             let gradients = Gradients::new(layout.total() as usize);
@@ -207,6 +216,7 @@ impl Client {
                 pool,
                 encoder,
                 times: ClientTiming::default(),
+                timeline,
             })
         })
     }
@@ -328,12 +338,18 @@ impl Client {
     /// # Errors
     /// As [`pull`](Self::pull).
     pub async fn result(&mut self, values: &mut [f32]) -> Result<Next, ClientError> {
-        if let Err(error) = self.session.say(Body::Done).await
-            && !error.is_passing()
-        {
-            return Err(error);
+        loop {
+            if let Err(error) = self.session.say(Body::Done).await
+                && !error.is_passing()
+            {
+                return Err(error);
+            }
+            match self.exchange(Event::Result, None, Some(values)).await? {
+                // After a recovery it has only learned that the training is still over.
+                Next::Finished if !self.core.is_done() => {}
+                next => return Ok(next),
+            }
         }
-        self.exchange(Event::Result, None, Some(values)).await
     }
 
     /// Says that a client will not push in this round, so that nobody waits for it.
@@ -352,7 +368,10 @@ impl Client {
     /// If the coordinator could not be told within [`Patience::farewell`].
     pub async fn leave(mut self, report: WorkerReport) -> Result<(), ClientError> {
         let within = self.options.patience.leave;
-        let told = self.session.say_last(Body::Leave(self.times.with(report)), within).await;
+        // The spans of its last steps stay with the run.
+        self.timeline.sample(Instant::now());
+        let last = vec![self.heartbeat().body(self.core.step()), Body::Leave(self.times.with(report))];
+        let told = self.session.say_last(last, within).await;
         self.endpoint.shutdown(self.options.patience.farewell).await;
         told
     }
@@ -379,7 +398,7 @@ impl Client {
     /// If the coordinator could not be told within [`Patience::farewell`].
     pub async fn abort(mut self, reason: String) -> Result<(), ClientError> {
         let within = self.options.patience.farewell;
-        let told = self.session.say_last(Body::Abort { reason }, within).await;
+        let told = self.session.say_last(vec![Body::Abort { reason }], within).await;
         self.endpoint.shutdown(within).await;
         told
     }
@@ -393,6 +412,10 @@ impl Client {
     pub(crate) async fn give_up(self, why: String) {
         self.session.give_up(&why);
         self.close().await;
+    }
+
+    fn heartbeat(&self) -> Heartbeat {
+        Heartbeat::new(&self.session.plan, &self.connections, &self.local_steps, &self.timeline)
     }
 
     async fn exchange(

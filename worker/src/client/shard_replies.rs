@@ -44,6 +44,8 @@ pub(crate) struct ShardReplies {
     /// left out.
     in_place: bool,
     codecs: Codecs,
+    /// The codec of the last pull.
+    asked: Codec,
     /// What came last of each slice that is not floats.
     encoded: Vec<Vec<u8>>,
     /// The version whose bytes these are, if they are of one.
@@ -60,18 +62,21 @@ impl ShardReplies {
             have: None,
             in_place: false,
             codecs,
+            asked: codecs.pull,
             encoded: Vec::new(),
             encoded_version: None,
         }
     }
 
-    /// Takes note of the pull that is sent, if one is. `stay` says whether its values go where those at hand
-    /// are. Returns whether the bytes of these are still there.
-    pub(crate) fn expect(&mut self, pull: Option<Pull>, stay: bool) -> bool {
-        self.have = pull.and_then(|pull| pull.have);
-        let are_floats = self.codecs.pull == Codec::F32;
-        self.in_place = stay && self.have.is_some() && (are_floats || self.encoded_version == self.have);
-        self.in_place
+    /// Takes note of a pull, and returns it as it is sent. `stay` says whether its values go where those at hand
+    /// are.
+    pub(crate) fn expect(&mut self, Pull { step, have }: Pull, stay: bool) -> wire::Pull {
+        let codec = self.codecs.of_pull(step);
+        // The values at hand have been through the run's codec, and are no part of an answer in another.
+        (self.asked, self.have) = (codec, have.filter(|_| codec == self.codecs.pull));
+        self.in_place =
+            stay && self.have.is_some() && (codec == Codec::F32 || self.encoded_version == self.have);
+        wire::Pull { step, have: self.have, slices: Vec::new(), codec, in_place: self.in_place }
     }
 
     /// Reads one answer; values go where they belong. The shard has so many of them in all.
@@ -198,8 +203,8 @@ impl ShardReplies {
             let what = format!("{found} slices of {asked} that were asked for");
             return Err(ClientError::protocol(self.shard, what));
         }
-        if values.codec != self.codecs.pull {
-            let what = format!("values as {} where they are {} in this run", values.codec, self.codecs.pull);
+        if values.codec != self.asked {
+            let what = format!("values as {} where they are {} in this run", values.codec, self.asked);
             return Err(ClientError::protocol(self.shard, what));
         }
         let form = ValuesEncoding::of(values, asked, self.have);

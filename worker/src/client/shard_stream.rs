@@ -120,9 +120,7 @@ impl ShardStream {
     }
 
     fn pull(&mut self, pull: Option<(Pull, bool)>) -> Option<wire::Pull> {
-        let (pull, stay) = pull.unzip();
-        let (codec, in_place) = (self.codecs.pull, self.inbound.expect(pull, stay.unwrap_or_default()));
-        pull.map(|Pull { step, have }| wire::Pull { step, have, slices: Vec::new(), codec, in_place })
+        pull.map(|(pull, stay)| self.inbound.expect(pull, stay))
     }
 
     fn push(&self, push: Push, parts: Vec<Part>, payload_bytes: u64) -> wire::Push {

@@ -17,7 +17,7 @@ pub(super) struct ClientTiming {
 /// How long a shard held a request for values, to update them and until others had pushed, and when its
 /// answer began to come.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct HeldTime(Option<(Duration, Instant)>);
+pub(crate) struct HeldTime(pub(super) Option<(Duration, Instant)>);
 
 impl HeldTime {
     /// What the shard says, whose answer begins now.
@@ -43,11 +43,6 @@ struct Exchanges {
 }
 
 impl ClientTiming {
-    /// What was begun then has been encoded.
-    pub(super) fn encoded_since(&mut self, begun: Instant) {
-        self.encoding += begun.elapsed();
-    }
-
     /// Shards have answered what was asked then, when so much had been encoded. The first values do not
     /// count: everybody waits for the run to begin.
     pub(super) fn exchanged_since(&mut self, begun: Instant, encoded: Duration) {

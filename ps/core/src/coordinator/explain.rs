@@ -9,14 +9,16 @@ use windlass_common::ids::{ServerId, ShardId, WorkerId};
 use windlass_common::plan::Membership;
 use windlass_common::wire::{CheckpointStatus, Phase, ShardStatus, Status, WorkerState, WorkerStatus};
 
+use super::Coordinator;
 use super::members::Worker;
 use super::rounds::Rounds;
-use super::{Coordinator, status};
 
 /// A training that has not begun after this many seconds is mentioned.
 const GATHERING_S: u64 = 5;
 /// A shard that has not reported for this many microseconds is mentioned.
 const SHARD_SILENT_US: u64 = 3_000_000;
+/// A worker that has not been heard for this many microseconds has missed a heartbeat, and may be gone.
+const UNHEARD_US: u64 = 3_000_000;
 /// A worker that others have waited for this many microseconds is mentioned, if that is unusual for the run.
 const HOLDING_US: u64 = 3_000_000;
 /// A wait is unusual if it takes this many times as long as an average step.
@@ -235,7 +237,15 @@ fn of_worker(of: &Coordinator, status: &Status, worker: &WorkerStatus) -> Option
         )),
         WorkerState::Dead => Some(format!("{name} is dead ({why}).")),
         WorkerState::Silent => Some(format!("{name} takes no part any more ({why}).")),
-        WorkerState::Active => of_holding(of, status, worker),
+        WorkerState::Active => match worker.silent_us {
+            Some(us) if us >= UNHEARD_US && status.phase == Phase::Training => Some(format!(
+                "{name} has not been heard for {}: it is gone, stopped or cut off, or its machine is overloaded.{waiters} It \
+                 counts as lost after {} s.",
+                seconds(us),
+                of.plan.cluster.lease_s
+            )),
+            _ => of_holding(of, status, worker),
+        },
         WorkerState::Expected | WorkerState::Left => None,
     }
 }
@@ -264,7 +274,7 @@ fn back(of: &Coordinator, id: WorkerId, how: &str) -> String {
 /// Says what to do about a worker that is alive, if others wait for it unusually long.
 fn of_holding(of: &Coordinator, status: &Status, worker: &WorkerStatus) -> Option<String> {
     let id = worker.worker;
-    let blocked = status.blocked.iter().filter(|b| status::waited_for(&b.wait).contains(&id));
+    let blocked = status.blocked.iter().filter(|b| b.wait.workers().contains(&id));
     let longest = blocked.max_by_key(|b| b.since_us)?;
     let stall_deadline_s = of.plan.cluster.stall_deadline_s;
     let elapsed_us = of.now.0.saturating_sub(of.began.0);
@@ -284,7 +294,7 @@ fn of_holding(of: &Coordinator, status: &Status, worker: &WorkerStatus) -> Optio
 
 /// The workers that wait for this one, with the verb; empty if there are none.
 fn waiters(status: &Status, id: WorkerId) -> String {
-    let blocked = status.blocked.iter().filter(|b| status::waited_for(&b.wait).contains(&id));
+    let blocked = status.blocked.iter().filter(|b| b.wait.workers().contains(&id));
     let mut waiters: Vec<WorkerId> = blocked.map(|b| b.worker).collect();
     waiters.sort_unstable();
     waiters.dedup();

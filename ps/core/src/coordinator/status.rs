@@ -31,7 +31,7 @@ impl ShardReports {
         }
         self.shards.insert(shard, (now, report));
         let named: BTreeSet<WorkerId> =
-            self.blocked.values().flat_map(|(_, _, wait)| waited_for(wait)).copied().collect();
+            self.blocked.values().flat_map(|(_, _, wait)| wait.workers()).copied().collect();
         self.holding.retain(|worker, _| named.contains(worker));
         for worker in named {
             self.holding.entry(worker).or_insert(now);
@@ -72,15 +72,6 @@ impl ShardReports {
             since_us: now.0.saturating_sub(since.0),
         };
         self.blocked.iter().map(blocked).filter(|b| b.since_us >= 1_000_000).collect()
-    }
-}
-
-/// The workers that a request waits for.
-pub(super) fn waited_for(wait: &Wait) -> &[WorkerId] {
-    match wait {
-        Wait::Pushes { missing, .. } | Wait::Result { training: missing } => missing,
-        Wait::Slowest { worker, .. } => std::slice::from_ref(worker),
-        Wait::Start | Wait::Close { .. } | Wait::Cohort { .. } => &[],
     }
 }
 

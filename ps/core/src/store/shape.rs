@@ -91,7 +91,7 @@ impl Shape {
     /// # Errors
     /// If it asks for another one.
     pub fn check_pull(&self, pull: &Pull) -> Result<(), Reject> {
-        check_codec(self.codecs.pull, pull.codec)
+        check_codec(self.codecs.of_pull(pull.step), pull.codec)
     }
 
     /// Checks that this shard has the slice, with this length if one is given.

@@ -228,6 +228,15 @@ fn a_silent_worker_is_waited_for_until_it_wakes_up() {
 }
 
 #[test]
+fn a_worker_that_misses_a_heartbeat_is_not_said_to_live() {
+    let mut run = Run::training(plan(FIXED, Mode::Sync { backup: 0 }));
+    run.live_with(4, &[0, 2], &waits(&[0], &[1]));
+    let sentence = "Worker 1 has not been heard for 4 s: it is gone, stopped or cut off, or its machine is overloaded. Worker \
+                    0 waits for it. It counts as lost after 5 s.";
+    assert_eq!(run.advice(), [sentence]);
+}
+
+#[test]
 fn an_elastic_run_goes_on_without_who_has_gone() {
     let mut run = Run::training(plan(ELASTIC, Mode::Sync { backup: 0 }));
     run.kill(1);

@@ -1,0 +1,76 @@
+//! Makes the points of a run's curves, which stay in its log when the lines about pushes are gone.
+
+use serde::{Deserialize, Serialize};
+use windlass_common::ids::Step;
+use windlass_common::plan::Plan;
+use windlass_common::wire::{Outcome, Record, Status};
+use windlass_ps_core::Time;
+
+/// Two points are at least this part of the time so far apart. A day then has 1,700 of them, and a year 2,900.
+const PARTS: u64 = 200;
+
+/// How far a run has come: the line `progress` of its log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct CurvePoint {
+    /// Optimizer steps of shard 0.
+    pub steps: u64,
+    /// Examples applied.
+    pub examples: u64,
+    /// Examples whose gradients were computed for late or void pushes.
+    pub examples_wasted: u64,
+    /// UDP payload in both directions, since the servers were started.
+    pub wire_bytes: u64,
+    /// Mean loss of the pushes that were applied since the point before.
+    pub loss: Option<f64>,
+    /// Their mean staleness.
+    pub staleness: Option<f64>,
+    /// The learning rate of the servers.
+    pub rate: Option<f32>,
+}
+
+/// Sums over the pushes that shard 0 has applied since the last point.
+#[derive(Debug, Default)]
+pub(super) struct Curve {
+    /// When the first point was made, and when the next may be.
+    times: Option<(Time, Time)>,
+    pushes: u64,
+    loss: f64,
+    staleness: f64,
+}
+
+impl Curve {
+    pub(super) fn add(&mut self, record: &Record) {
+        if let Outcome::Applied { staleness, .. } = record.outcome {
+            self.pushes += 1;
+            self.loss += f64::from(record.loss);
+            self.staleness += staleness as f64;
+        }
+    }
+
+    /// Whether anything was applied since the last point.
+    pub(super) fn has_moved(&self) -> bool {
+        self.pushes > 0
+    }
+
+    pub(super) fn is_due(&self, now: Time) -> bool {
+        self.has_moved() && self.times.is_none_or(|(_, next)| next.0 <= now.0)
+    }
+
+    /// Makes a point, with the plan's learning rate and without wasted work, and begins the next.
+    pub(super) fn point(&mut self, now: Time, plan: &Plan, status: &Status) -> CurvePoint {
+        let first = self.times.map_or(now, |(first, _)| first);
+        let times = Some((first, Time(now.0 + (now.0 - first.0) / PARTS)));
+        let sums = std::mem::replace(self, Self { times, ..Self::default() });
+        let mean = |sum: f64| Some(sum / sums.pushes as f64).filter(|mean| mean.is_finite());
+        let goal = plan.goal();
+        CurvePoint {
+            steps: status.steps,
+            examples: status.examples.0,
+            examples_wasted: 0,
+            wire_bytes: status.meter.wire_up + status.meter.wire_down,
+            loss: mean(sums.loss),
+            staleness: mean(sums.staleness),
+            rate: Some(plan.schedule.rate(goal.position(Step(status.rounds), status.examples), goal.total())),
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Passes on what is measured of a run: to those who watch it, to its log, and to its last status.
+//!
+//! The coordinator's core knows nothing of this, so that no decision depends on who watches.
+
+use std::time::Instant;
+
+use windlass_common::wire::{Body, Profile};
+use windlass_ps_core::SessionId;
+use windlass_transport::Role;
+
+use super::{Session, Thread};
+use crate::clock;
+use crate::coordinator::curve::CurvePoint;
+use crate::coordinator::event_log::LoggedEvent;
+use crate::coordinator::profiles::LastStatus;
+
+impl Thread {
+    /// Tells servers and workers that the coordinator is alive, and asks for a sample if somebody watches. Sent by
+    /// this thread itself, since it is this thread that must be alive.
+    pub(super) fn tell_alive(&mut self) {
+        let is_watched = self.sessions.values().any(|session| session.wants_profiles);
+        if is_watched {
+            self.meters.sample();
+            self.profiles.asked(Instant::now());
+        }
+        let body = if is_watched { Body::Sample } else { Body::Alive };
+        self.broadcast(&body, |session| session.connection.peer() != Role::Observer);
+    }
+
+    /// Does what is due at a tick.
+    pub(super) fn tick_telemetry(&mut self) {
+        self.take_profiles(self.meters.profiles());
+        if let Some(profiles) = self.profiles.take_due(Instant::now()) {
+            self.broadcast(&Body::Profiles(profiles), |session| session.wants_profiles);
+        }
+        if self.curve.is_due(clock::now()) {
+            self.log_point();
+        }
+    }
+
+    pub(super) fn take_profiles(&mut self, profiles: Vec<Profile>) {
+        for mut profile in profiles {
+            if !profile.rounds.is_empty() {
+                let (source, rounds) = (profile.source, std::mem::take(&mut profile.rounds));
+                self.log_event(LoggedEvent::Times { source, rounds });
+            }
+            self.profiles.add(profile);
+        }
+    }
+
+    /// Writes down the state in which the run ends. The run is whole without it.
+    pub(super) fn end_telemetry(&mut self) {
+        self.meters.sample();
+        self.take_profiles(self.meters.profiles());
+        if self.curve.has_moved() {
+            self.log_point();
+        }
+        let last = LastStatus { status: self.core.status(), profiles: self.profiles.all() };
+        if let Err(error) = self.directory.write_status(&last) {
+            tracing::warn!(%error, "the last status is not kept");
+        }
+    }
+
+    fn log_point(&mut self) {
+        let point = self.curve.point(clock::now(), &self.plan, &self.core.status());
+        let (rate, examples_wasted) = (self.profiles.rate().or(point.rate), self.tally.wasted());
+        self.log_event(LoggedEvent::Progress(CurvePoint { rate, examples_wasted, ..point }));
+    }
+
+    fn broadcast(&mut self, body: &Body, is_for: impl Fn(&Session) -> bool) {
+        let sessions = self.sessions.iter().filter(|(_, session)| session.is_welcome && is_for(session));
+        for session in sessions.map(|(id, _)| *id).collect::<Vec<SessionId>>() {
+            self.send(session, body.clone());
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! Tells the coordinator that a worker is alive, and what it has measured.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use tokio::sync::Notify;
+use tokio::time::timeout;
+use windlass_common::ids::Step;
+use windlass_common::plan::Plan;
+use windlass_common::wire::Body;
+use windlass_transport::Connection;
+
+use super::timeline::Timeline;
+
+/// A worker says at least this often that it lives, and four times in each lease.
+const EVERY_MAX: Duration = Duration::from_secs(2);
+
+/// Where the content of a worker's heartbeats comes from, and when they are due.
+#[derive(Debug)]
+pub(crate) struct Heartbeat {
+    connections: Vec<Connection>,
+    local_steps: Arc<AtomicU64>,
+    timeline: Arc<Timeline>,
+    every: Duration,
+    was_asked: bool,
+}
+
+impl Heartbeat {
+    pub(super) fn new(
+        plan: &Plan,
+        connections: &[Connection],
+        local_steps: &Arc<AtomicU64>,
+        timeline: &Arc<Timeline>,
+    ) -> Self {
+        Self {
+            connections: connections.to_vec(),
+            local_steps: Arc::clone(local_steps),
+            timeline: Arc::clone(timeline),
+            every: (Duration::from_secs(plan.cluster.lease_s) / 4).min(EVERY_MAX),
+            was_asked: false,
+        }
+    }
+
+    /// Waits until the next one is due, or the coordinator asks for a sample.
+    pub(super) async fn due(&mut self, asked: &Notify) {
+        // Samples are asked for about as often. Their answers take the place of heartbeats, so that watching a run
+        // adds no messages.
+        let within = if self.was_asked { self.every * 5 / 4 } else { self.every };
+        self.was_asked = timeout(within, asked.notified()).await.is_ok();
+        if self.was_asked {
+            self.timeline.sample(Instant::now());
+        }
+    }
+
+    /// The message of a worker that is at this step.
+    pub(super) fn body(&self, step: Step) -> Body {
+        let meters = self.connections.iter().map(Connection::stats);
+        let (bytes_up, bytes_down) =
+            meters.fold((0, 0), |(up, down), meter| (up + meter.wire_sent, down + meter.wire_received));
+        let (local_steps, profile) =
+            (self.local_steps.load(Ordering::Relaxed), self.timeline.profile().into());
+        Body::Heartbeat { step, local_steps, bytes_up, bytes_down, profile }
+    }
+}

@@ -1,0 +1,166 @@
+//! Cuts the time of a worker into spans: pull, compute, encode, push and wait.
+//!
+//! All time outside the client counts as computing. So does an exchange that goes on behind the computation, until
+//! the worker begins to wait for it.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use windlass_common::ids::{ClientId, Step, WorkerId};
+use windlass_common::recorder::Recorder;
+use windlass_common::wire::{Activity, Profile, Source, Span};
+use windlass_process::unix_us;
+
+/// The spans of a worker, which its heartbeats report.
+#[derive(Debug)]
+pub struct Timeline(Mutex<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    recorder: Recorder,
+    worker: WorkerId,
+    step: Step,
+    /// The end of the last span; `None` until the first values, since everybody waits for the run to begin.
+    cursor: Option<Instant>,
+    /// Time since then that the computing thread has encoded.
+    encoding: Duration,
+    thread: Thread,
+}
+
+/// What the computing thread is doing.
+#[derive(Clone, Copy, Debug)]
+enum Thread {
+    Computes,
+    /// It computes while an exchange goes on.
+    ComputesAhead,
+    WaitsSince(Instant),
+}
+
+/// An exchange that has ended.
+pub(super) struct Exchanged {
+    /// The client whose push it carried, if any.
+    pub(super) pushed: Option<ClientId>,
+    /// How long the shard that answered last held the request, and when its values began to come.
+    pub(super) held: Option<(Duration, Instant)>,
+    /// The step that the worker goes on with.
+    pub(super) next: Step,
+}
+
+impl Timeline {
+    pub(super) fn new(worker: WorkerId, has_rounds: bool) -> Self {
+        let recorder = Recorder::new(Source::Worker(worker), has_rounds);
+        let (step, cursor, encoding) = Default::default();
+        Self(Mutex::new(Inner { recorder, worker, step, cursor, encoding, thread: Thread::Computes }))
+    }
+
+    /// Notes that the next exchange goes on behind the computation.
+    pub fn goes_behind(&self) {
+        self.0.lock().thread = Thread::ComputesAhead;
+    }
+
+    /// Notes that the worker begins to wait for such an exchange, unless that has ended.
+    pub fn catches_up(&self, now: Instant) {
+        if let thread @ Thread::ComputesAhead = &mut self.0.lock().thread {
+            *thread = Thread::WaitsSince(now);
+        }
+    }
+
+    /// Notes the time that a push, or a part of it, took to encode.
+    pub(super) fn encoded(&self, took: Duration) {
+        let mut inner = self.0.lock();
+        if let Thread::Computes = inner.thread {
+            inner.encoding += took;
+        }
+    }
+
+    /// Notes that an exchange begins.
+    pub(super) fn begin(&self, now: Instant) {
+        if let thread @ Thread::Computes = &mut self.0.lock().thread {
+            *thread = Thread::WaitsSince(now);
+        }
+    }
+
+    /// Records the spans from the end of the exchange before to the end of this one.
+    pub(super) fn end(&self, now: Instant, Exchanged { pushed, held, next }: Exchanged) {
+        let inner = &mut *self.0.lock();
+        let (held, answered) = held.unwrap_or((Duration::ZERO, now));
+        let sent = if let Thread::WaitsSince(since) = inner.thread { since } else { now };
+        let before = |end: Instant, time| end.checked_sub(time).unwrap_or(end);
+        inner.cursor.get_or_insert(answered);
+        inner.until(before(sent, inner.encoding), Activity::Compute, pushed);
+        inner.until(sent, Activity::Encode, pushed);
+        if pushed.is_some() {
+            inner.recorder.count_push(inner.step, None);
+            inner.until(before(answered, held), Activity::Push, pushed);
+        }
+        inner.until(answered, Activity::Wait, pushed);
+        (inner.step, inner.encoding, inner.thread) = (next, Duration::ZERO, Thread::Computes);
+        inner.until(now, Activity::Pull, None);
+    }
+
+    /// Puts the newest spans into the next profile.
+    pub(super) fn sample(&self, now: Instant) {
+        let inner = &mut *self.0.lock();
+        let open = inner.cursor.map(|cursor| match inner.thread {
+            Thread::WaitsSince(since) => inner.span(since, now, Activity::Wait, None),
+            Thread::Computes | Thread::ComputesAhead => inner.span(cursor, now, Activity::Compute, None),
+        });
+        inner.recorder.sample(open);
+    }
+
+    /// The profile to report now.
+    pub(super) fn profile(&self) -> Profile {
+        self.0.lock().recorder.take()
+    }
+}
+
+impl Inner {
+    /// Records a span from the end of the last one, if any time lies in between.
+    fn until(&mut self, end: Instant, activity: Activity, client: Option<ClientId>) {
+        let Some(start) = self.cursor.filter(|&cursor| cursor < end) else { return };
+        self.recorder.record(self.span(start, end, activity, client));
+        self.cursor = Some(end);
+    }
+
+    fn span(&self, start: Instant, end: Instant, activity: Activity, client: Option<ClientId>) -> Span {
+        let push = client.map(|client| (self.worker, client));
+        Span { activity, start_us: unix_us(start), end_us: unix_us(end), step: self.step, push }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The spans of a worker whose first values come from 8 to 10 ms. Its push begins at 50 ms and is held from 60 to
+    /// 90, and the next values are there at 100.
+    fn spans(before_push: impl Fn(&Timeline), waits_from: u64) -> String {
+        let (timeline, zero, ms) = (Timeline::new(WorkerId(1), false), Instant::now(), Duration::from_millis);
+        timeline.begin(zero);
+        timeline
+            .end(zero + ms(10), Exchanged { pushed: None, held: Some((ms(7), zero + ms(8))), next: Step(4) });
+        before_push(&timeline);
+        timeline.encoded(ms(5));
+        timeline.begin(zero + ms(50));
+        timeline.catches_up(zero + ms(waits_from));
+        let (pushed, held) = (Some(ClientId(1)), Some((ms(30), zero + ms(90))));
+        timeline.end(zero + ms(100), Exchanged { pushed, held, next: Step(5) });
+        timeline.sample(zero + ms(103));
+        let Profile { spans, open, .. } = timeline.profile();
+        let said = |s: &Span| format!("{} {}: {}", s.activity, s.step.0, (s.end_us - s.start_us) / 1000);
+        spans.iter().chain(&open).map(said).collect::<Vec<_>>().join(", ")
+    }
+
+    #[test]
+    fn a_step_is_cut_into_its_parts() {
+        let expected =
+            "pull 4: 2, compute 4: 35, encode 4: 5, push 4: 10, wait 4: 30, pull 5: 10, compute 5: 3";
+        assert_eq!(spans(|_| (), 70), expected);
+    }
+
+    #[test]
+    fn an_exchange_behind_the_computation_counts_from_when_it_is_waited_for() {
+        let expected = "pull 4: 2, compute 4: 60, wait 4: 20, pull 5: 10, compute 5: 3";
+        assert_eq!(spans(Timeline::goes_behind, 70), expected);
+    }
+}
