@@ -3,6 +3,7 @@
 mod checkpoint;
 mod checkpoint_request;
 mod children;
+mod clients_file;
 mod compare;
 mod dashboard;
 mod dataset;
@@ -14,6 +15,7 @@ mod figures;
 mod flags;
 mod identities;
 mod join;
+mod kept_models;
 mod machine;
 mod memory;
 mod mnist;

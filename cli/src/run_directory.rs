@@ -12,7 +12,9 @@ use crate::failure::{Failure, OrExit, Outcome};
 
 /// Where runs are kept, unless a directory is named.
 pub(crate) const RUNS: &str = "runs";
-/// The file with the coordinator's address. It exists while a run that was started here lasts.
+/// The values with the best evaluation, if those are not the last.
+pub(crate) const BEST_FILE: &str = "best.safetensors";
+/// A line for each evaluation.
 pub(crate) const EVALUATIONS_FILE: &str = "evaluations.jsonl";
 /// The curves and settings for TensorBoard.
 pub(crate) const TENSORBOARD_FILE: &str = "events.out.tfevents.windlass";

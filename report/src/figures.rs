@@ -6,6 +6,8 @@ use crate::statistics::Mean;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unit {
     Seconds,
+    /// Seconds, written in the unit that suits them.
+    Duration,
     Count,
     Bytes,
     /// A share, 0 to 1, written in percent.
@@ -20,6 +22,7 @@ pub(crate) fn measured(unit: Unit, mean: Option<Mean>) -> String {
     let (divisor, suffix) = match unit {
         Unit::Seconds => (1.0, " s"),
         Unit::Count | Unit::Plain | Unit::Loss => (1.0, ""),
+        Unit::Duration => time_unit(value),
         Unit::Bytes => byte_unit(value),
         Unit::Share => (0.01, " %"),
     };
@@ -96,6 +99,17 @@ pub(crate) fn count_tick(value: f64) -> String {
 pub(crate) fn byte_tick(value: f64) -> String {
     let (divisor, suffix) = byte_unit(value);
     format!("{}{suffix}", short(value / divisor))
+}
+
+/// The unit that suits so many seconds: its own seconds, and its symbol after a space.
+pub(crate) fn time_unit(seconds: f64) -> (f64, &'static str) {
+    match seconds {
+        7200.0.. => (3600.0, " h"),
+        300.0.. => (60.0, " min"),
+        0.0 | 1.0.. => (1.0, " s"),
+        0.001.. => (1e-3, " ms"),
+        _ => (1e-6, " µs"),
+    }
 }
 
 fn byte_unit(value: f64) -> (f64, &'static str) {

@@ -2,7 +2,7 @@
 # Tries the package for Python, with the programs and the module in target/release: tests/python/test.sh
 # With --all every program of docs/python.md runs in every mode; with --install only what is needed is installed, under
 # target/. PyTorch for processors alone comes from conda-forge, since that of PyPI has gigabytes for graphics cards; without
-# micromamba only numpy is tried.
+# micromamba only numpy is tried. The dashboard is tried where chromium is installed, too.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
@@ -11,11 +11,11 @@ export PATH="$target/python/bin:$target/release:$PATH" PYTHONPATH="$PWD/python"
 install() { "$target/python/bin/pip" install --quiet --no-compile --disable-pip-version-check "$@"; }
 if command -v micromamba >/dev/null; then
     libraries=(numpy torch keras)
-    if [ ! -e "$target/python/is-complete" ]; then
-        micromamba create --quiet --yes --prefix "$target/python" --channel conda-forge \
+    if ! cmp -s tests/python/requirements.txt "$target/python/installed"; then
+        [ -x "$target/python/bin/python" ] || micromamba create --quiet --yes --prefix "$target/python" --channel conda-forge \
             python=3.12 pip 'pytorch=2.13.0=cpu_generic*' torchvision
         install --requirement tests/python/requirements.txt
-        touch "$target/python/is-complete"
+        cp tests/python/requirements.txt "$target/python/installed"
     fi
 else
     libraries=(numpy)
@@ -37,10 +37,8 @@ if ((${#libraries[@]} > 1)); then
     ruff format --check --quiet python tests/python benches/peers/ddp.py benches/peers/links.py
     mypy python/windlass
     tests+=(test_torch.py)
+    ! command -v chromium >/dev/null || tests+=(test_dashboard.py)
     if [ "${1:-}" = --all ]; then
-        command -v chromium >/dev/null || { apt-get update -q && apt-get install -q -y chromium; }
-        install playwright
-        tests+=(browser.py)
         tests+=("programs.py PyTorch alone sync async ssp softsync" "programs.py Keras alone sync async ssp"
             "programs.py JAX alone sync async ssp" "programs.py Federated alone fedavg fedbuff fedasync")
     else

@@ -1,7 +1,7 @@
 //! The program `windlass-ps`: one parameter-server process.
 
 use std::io::Write;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -36,7 +36,7 @@ struct Flags {
     coordinator: Option<String>,
 
     /// Where to listen, by name or address; port 0 takes any that is free. The first line of output tells which.
-    #[arg(long, value_name = "HOST:PORT", default_value = "0.0.0.0:7171", value_parser = address)]
+    #[arg(long, value_name = "HOST:PORT", default_value = "0.0.0.0:7171", value_parser = windlass_process::listen_address)]
     listen: SocketAddr,
 
     /// Where workers reach this server, if not at the address it is seen at and the port it listens on.
@@ -87,14 +87,6 @@ enum ResumeWhen {
     Begun,
     /// It was begun; otherwise it begins
     Auto,
-}
-
-/// The address that a text names. Of several it is one of IPv4, which others that are given the name take, too.
-fn address(text: &str) -> Result<SocketAddr, String> {
-    let found = text
-        .to_socket_addrs()
-        .map_err(|error| format!("{error}; write host:port, such as 127.0.0.1:7171"))?;
-    found.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| "it has no address".to_owned())
 }
 
 fn main() -> ExitCode {

@@ -43,18 +43,15 @@ pub(super) fn export(directories: &[PathBuf]) -> Outcome<usize> {
 
 fn write(directory: &Path, plan: &Plan) -> io::Result<()> {
     let mut log = RunLog::new(directory);
-    log.follow();
-    let found = &log.found;
-    let mut file = EventFile::open(directory, plan, found.began_us)?;
-    let mut examples = 0;
-    for pace in &found.paces {
-        examples += pace.examples;
-        if let Some(loss) = pace.loss {
-            let at_us = found.began_us + (pace.at_s * 1e6) as u64;
-            file.scalar(at_us, examples, "train/loss", loss)?;
+    let (history, evaluations) = log.read(plan);
+    let mut file = EventFile::open(directory, plan, history.began_us)?;
+    for point in &history.curve {
+        if let Some(loss) = point.loss {
+            let at_us = history.began_us + (point.position.at_s * 1e6) as u64;
+            file.scalar(at_us, point.position.examples, "train/loss", loss)?;
         }
     }
-    found.evaluations.iter().try_for_each(|evaluation| file.evaluation(evaluation))
+    evaluations.iter().try_for_each(|evaluation| file.evaluation(evaluation))
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, ValueEnum};
-use windlass_common::plan::{Checkpoints, Every, KEEP_MAX, LogKeeps};
+use windlass_common::plan::{Checkpoints, Every, KEEP_ALL, KEEP_MAX, LogKeeps};
 use windlass_common::schedule::Shape;
 
 use super::{RateFlag, TrainFlags};
@@ -17,14 +17,23 @@ pub(crate) struct KeepingFlags {
     /// or never
     #[arg(long, value_name = "EVERY", default_value_t = Every::Seconds(EVERY_S), help_heading = "Checkpoints")]
     pub(crate) checkpoint_every: Every,
-    /// How many checkpoints stay; older ones are removed
+    /// How many checkpoints stay; older ones are removed. With all, every one stays, and the model of each
+    /// round or evaluation point is kept in models/
     #[arg(long, value_name = "COUNT", default_value_t = Checkpoints::default().keep, help_heading = "Checkpoints",
-          value_parser = clap::value_parser!(u32).range(1..=i64::from(KEEP_MAX)))]
+          value_parser = keep)]
     pub(crate) keep: u32,
     /// Which lines about pushes stay in events.jsonl: the newest 100 MB, or all, from which the result can be computed
     /// again
     #[arg(long, value_name = "WHICH", value_enum, default_value_t = LogFlag::Newest, help_heading = "This run")]
     pub(crate) log: LogFlag,
+}
+
+fn keep(text: &str) -> Result<u32, String> {
+    match text.parse() {
+        Ok(count @ 1..=KEEP_MAX) => Ok(count),
+        _ if text == "all" => Ok(KEEP_ALL),
+        _ => Err(format!("1 to {KEEP_MAX}, or all, are possible")),
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -56,7 +65,7 @@ impl KeepingFlags {
 }
 
 /// The flags of `windlass train` that `--resume` may be given with.
-const WITH_RESUME: [&str; 23] = [
+const WITH_RESUME: [&str; 24] = [
     "resume",
     "servers",
     "shards_per_server",
@@ -75,6 +84,7 @@ const WITH_RESUME: [&str; 23] = [
     "restarts",
     "connect_deadline",
     "quiet",
+    "dashboard",
     "json",
     "target",
     "data",

@@ -18,7 +18,7 @@ use windlass_common::ids::WorkerId;
 use windlass_common::layout::{Initial, Layout, Variable};
 use windlass_common::optimizer::Optimizer;
 use windlass_common::placement::Placement;
-use windlass_common::plan::{Every, Plan};
+use windlass_common::plan::{Every, KEEP_ALL, Plan};
 use windlass_common::schedule::Shape;
 use windlass_transport::Role;
 
@@ -97,7 +97,7 @@ impl Started {
         }
         let Joined { joining, values } = script.joined(&mut children, interrupts).await?;
         if begun.is_none() {
-            take_over(&mut flags.source.recipe, &joining)?;
+            take_over(&mut flags.source, &joining)?;
             let recipe = &mut flags.source.recipe;
             if flags.changes.servers.is_none()
                 && recipe.replicas == 0
@@ -225,7 +225,7 @@ pub(crate) async fn ask(source: &mut SourceFlags, interrupts: &mut Interrupts) -
     children.start(Role::Worker(first), &script.program(first))?;
     let joined = script.joined(&mut children, interrupts).await?;
     children.kill().await;
-    take_over(&mut source.recipe, &joined.joining)
+    take_over(source, &joined.joining)
 }
 
 /// Whether a script has ended by its own fault, and would again. Shells tell signals by codes from 128 on.
@@ -239,7 +239,7 @@ pub(crate) fn has_raised(status: ExitStatus) -> bool {
 /// Says which flag is wrong.
 pub(crate) fn check(source: &SourceFlags) -> Outcome<Plan> {
     let mut any = source.clone();
-    take_over(&mut any.recipe, &Joining::any())?;
+    take_over(&mut any, &Joining::any())?;
     recipe::prepare(&any, "any").map(|(plan, _)| plan)
 }
 
@@ -268,7 +268,8 @@ pub(crate) fn name_of(command: &[OsString]) -> String {
 ///
 /// # Errors
 /// If the servers have no such optimizer.
-fn take_over(recipe: &mut RecipeFlags, joining: &Joining) -> Outcome<()> {
+fn take_over(source: &mut SourceFlags, joining: &Joining) -> Outcome<()> {
+    let recipe = &mut source.recipe;
     let variable =
         |(name, shape): &(String, Vec<u64>)| OwnVariable(Variable::new(name.as_str(), shape, Initial::Zeros));
     recipe.variables = joining.variables.iter().map(variable).collect();
@@ -287,7 +288,8 @@ fn take_over(recipe: &mut RecipeFlags, joining: &Joining) -> Outcome<()> {
     recipe.schedule.get_or_insert(Shape::Constant);
     recipe.warm_up.get_or_insert(0.0);
     recipe.clients.clients = joining.clients;
-    if !joining.evaluates || joining.examples == 0 && recipe.mode != ModeName::Fedavg {
+    let wants_points = joining.evaluates || source.checkpoints.keep == KEEP_ALL;
+    if !wants_points || joining.examples == 0 && recipe.mode != ModeName::Fedavg {
         // Only the result is evaluated, and servers keep no snapshots.
         recipe.evaluate_every.get_or_insert(i64::MAX as u64);
     }

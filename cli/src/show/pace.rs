@@ -8,7 +8,7 @@ use windlass_common::wire::Status;
 const WINDOW_S: f64 = 5.0;
 
 /// How fast a run goes.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Pace {
     samples: VecDeque<Sample>,
 }

@@ -31,18 +31,15 @@ use crate::flags::{SourceFlags, TrainFlags};
 use crate::identities::Identities;
 use crate::machine;
 use crate::programs::Programs;
-use crate::run_directory::{self, LOGS, MODEL_FILE, PLAN_FILE, Place};
+use crate::run_directory::{self, BEST_FILE, LOGS, MODEL_FILE, PLAN_FILE, Place};
 use crate::scorer::{self, Scorer};
 use crate::script::Started;
 use crate::signals::{Interrupts, interrupted};
 use crate::stolen::Ticks;
 use crate::summary::{self, Addition, Spread, Summary};
-use crate::{checkpoint, dashboard, dataset, model_file, recipe, shell};
+use crate::{checkpoint, clients_file, dashboard, dataset, model_file, recipe, shell};
 use processes::{Part, Processes};
 use run::{Run, Seen};
-
-/// The values with the best evaluation, if those are not the last.
-const BEST_FILE: &str = "best.safetensors";
 
 /// With fewer, Nesterov steps with the usual momentum of 0.9 swing more than they help.
 const ROUNDS_MIN: u64 = 100;
@@ -179,6 +176,9 @@ pub(crate) async fn carry_out(
 ) -> Outcome<Summary> {
     let ticks = Ticks::now();
     let Prepared { plan, directory, programs, scorer, beginning, part, script } = prepared;
+    if let Some(scorer) = scorer.as_ref().filter(|_| plan.mode.local().is_some()) {
+        clients_file::write(&directory, scorer);
+    }
     let is_joined = part.is_some();
     let (part, observer) = part.map_or_else(|| everything(&plan), Ok)?;
     let deadline = conditions.connect_deadline;

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, sleep_until, timeout};
 use windlass_common::exit::Exit;
 use windlass_common::ids::WorkerId;
-use windlass_common::plan::{Membership, Plan};
+use windlass_common::plan::{KEEP_ALL, Membership, Plan};
 use windlass_common::wire::{Phase, Status, Stop, WorkerState};
 use windlass_transport::{Identity, Role};
 use windlass_worker::client::ClientError;
@@ -30,6 +30,7 @@ use crate::children::{Exited, name_of};
 use crate::evaluator::{Evaluation, Judge, Last, Scored};
 use crate::failure::{Failure, Outcome};
 use crate::figures::counted;
+use crate::kept_models::ModelWriter;
 use crate::show::Show;
 use crate::signals::{Interrupts, interrupted};
 
@@ -136,6 +137,9 @@ impl Run {
             started = self.processes.start_coordinator(&self.observer) => started?,
             () = interrupts.next() => return Err(interrupted()),
         }
+        let _trail = (self.plan.checkpoints.keep == KEEP_ALL).then(|| {
+            ModelWriter::start(self.processes.directory(), self.processes.coordinator(), &self.observer)
+        });
         let cluster = self.plan.cluster;
         self.show.step(&format!(
             "starting {} and {}",

@@ -55,8 +55,9 @@ impl Figure {
         Self { title: title.to_owned(), legend, caption, wide: draw(&WIDE), narrow: draw(&NARROW) }
     }
 
-    /// The figure as HTML.
-    pub(crate) fn html(&self, number: usize) -> String {
+    /// The figure as HTML, with a number if text refers to it.
+    pub(crate) fn html(&self, number: Option<usize>) -> String {
+        let number = number.map_or_else(String::new, |number| format!("Figure {number}. "));
         let title = escape(&self.title);
         let svg = |canvas: &Canvas, drawing: &Drawing| {
             format!(
@@ -72,7 +73,7 @@ impl Figure {
             false => format!("<ul class=\"legend\">{}</ul>\n", self.legend),
         };
         format!(
-            "<figure>\n<h3>Figure {number}. {title}</h3>\n{legend}{}{}<figcaption>{}</figcaption>\n</figure>\n",
+            "<figure>\n<h3>{number}{title}</h3>\n{legend}{}{}<figcaption>{}</figcaption>\n</figure>\n",
             svg(&WIDE, &self.wide),
             svg(&NARROW, &self.narrow),
             escape(&self.caption)

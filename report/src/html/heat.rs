@@ -4,15 +4,13 @@ use super::axis::{Axis, Scale};
 use super::canvas::{Anchor, Canvas, Drawing, Figure, cell, text};
 use super::clients::client_axis;
 use super::key::entry;
-use crate::data::Comparison;
 use crate::figures::grouped;
 
 /// Shades that counts are rounded to, so that the map is a few paths and not a rectangle for each cell.
 const SHADES: usize = 12;
 
-/// The map of the partition, if it is known.
-pub(crate) fn partition(comparison: &Comparison) -> Option<Figure> {
-    let counts = &comparison.class_counts;
+/// The map of the partition, if it is known. The caption has the remark in brackets.
+pub(crate) fn partition(counts: &[Vec<u64>], remark: &str) -> Option<Figure> {
     let classes = counts.iter().map(Vec::len).max().unwrap_or(0);
     let most = counts.iter().flatten().copied().max().unwrap_or(0);
     if classes == 0 || most == 0 {
@@ -30,10 +28,9 @@ pub(crate) fn partition(comparison: &Comparison) -> Option<Figure> {
         steps.iter().map(|(share, count)| entry(&swatch(*share), 14, &grouped(*count), "")).collect();
     legend.insert_str(0, "<li>examples:</li>");
     let caption = format!(
-        "Each column is a client and each row a class: the darker, the more examples of that class the client holds \
-         ({}). Even shades would mean that all clients hold alike; single dark cells in a column mean that a client \
-         knows few classes.",
-        comparison.partition
+        "Each column is a client and each row a class: the stronger, the more examples of that class the client holds \
+         ({remark}). Even shades would mean that all clients hold alike; single strong cells in a column mean that a client \
+         knows few classes."
     );
     let draw = |canvas: &Canvas| drawing(canvas, counts, classes, most);
     Some(Figure::new("Examples by client and class", legend, caption, draw))

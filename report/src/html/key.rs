@@ -4,7 +4,7 @@ use super::escape::{escape, px};
 use crate::series::Series;
 
 /// The style sheet has as many colours.
-const COLOURS: usize = 12;
+pub(crate) const COLOURS: usize = 12;
 
 const DASHES: [&str; 12] = [
     "",
@@ -28,7 +28,12 @@ pub(crate) fn colour(one: &Series) -> String {
 
 /// The attribute for the dash pattern of a line.
 pub(crate) fn dash(one: &Series) -> String {
-    match DASHES[one.index % DASHES.len()] {
+    nth_dash(one.index)
+}
+
+/// The attribute for one of the dash patterns; the first is a solid line.
+pub(crate) fn nth_dash(index: usize) -> String {
+    match DASHES[index % DASHES.len()] {
         "" => String::new(),
         pattern => format!(" stroke-dasharray=\"{pattern}\""),
     }

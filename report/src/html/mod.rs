@@ -6,8 +6,8 @@ pub(crate) mod canvas;
 mod clients;
 mod curves;
 mod escape;
-mod heat;
-mod key;
+pub(crate) mod heat;
+pub(crate) mod key;
 
 use crate::data::Comparison;
 use crate::series::{Series, series};
@@ -16,7 +16,7 @@ use crate::tables::tables;
 use crate::words::{facts, findings};
 use canvas::Figure;
 use curves::Spent;
-pub(crate) use escape::{escape, px};
+pub(crate) use escape::{cut, escape, px};
 
 /// The rank from which columns are left out in print, where a table cannot scroll.
 const LEFT_OUT_ON_PAPER: u8 = 4;
@@ -59,7 +59,7 @@ pub fn html(comparison: &Comparison) -> String {
     if !figures.is_empty() {
         page.push_str("<h2>Figures</h2>\n<div class=\"figures\">\n");
         for (i, figure) in figures.iter().enumerate() {
-            page.push_str(&figure.html(i + 1));
+            page.push_str(&figure.html(Some(i + 1)));
         }
         page.push_str("</div>\n");
     }
@@ -81,7 +81,7 @@ fn figures(comparison: &Comparison, all: &[Series]) -> Vec<Figure> {
         bars::staleness(all),
         clients::accuracies(all),
         clients::contributions(all),
-        heat::partition(comparison),
+        heat::partition(&comparison.class_counts, &comparison.partition),
     ];
     figures.into_iter().flatten().collect()
 }

@@ -1,108 +1,135 @@
-//! Draws lines over time, with what has happened to the run.
+//! Draws lines on one pair of axes, with marks for what has happened.
 
-use super::{Mark, View};
-use crate::figures::short;
+use super::data::Mark;
+use super::markup::{Readout, note, plot_area, readable};
+use super::view::View;
+use crate::figures::{count_tick, short};
 use crate::html::axis::{Axis, Scale};
 use crate::html::canvas::{Canvas, Drawing, Figure, axis_below, axis_left, line};
+use crate::html::key::nth_dash;
 use crate::html::{escape, px};
+
+/// Most points that are drawn of a line, and of all lines together. Of more, neighbours are averaged.
+const LINE_POINTS: usize = 200;
+const CHART_POINTS: usize = 2000;
 
 /// A line of a chart.
 pub(super) struct Line {
     pub(super) name: String,
-    /// The number of its colour.
-    pub(super) colour: usize,
-    /// In order of the first number.
+    /// The class of its colour. Lines of one colour differ by their dashes.
+    pub(super) colour: String,
     pub(super) points: Vec<(f64, f64)>,
 }
 
-/// What the axes are called.
-pub(super) struct Names {
-    pub(super) title: &'static str,
-    pub(super) x: &'static str,
-    pub(super) y: &'static str,
+/// A chart without its lines.
+pub(super) struct Chart<'a> {
+    pub(super) title: &'a str,
+    /// The name of the horizontal axis, and how its numbers are written.
+    pub(super) x: (&'a str, fn(f64) -> String),
+    pub(super) y: &'a str,
+    /// Whether the vertical axis has 0, so that small changes look small.
+    pub(super) has_zero: bool,
+    pub(super) caption: &'a str,
+    pub(super) marks: &'a [Mark],
+    pub(super) view: &'a View,
 }
 
-/// The chart of what is in view, as HTML; nothing if no line has two points there.
-pub(super) fn chart(
-    number: usize,
-    names: &Names,
-    mut lines: Vec<Line>,
-    marks: &[Mark],
-    view: &View,
-) -> String {
-    for line in &mut lines {
-        line.points.retain(|(x, _)| view.has(*x));
-    }
-    lines.retain(|line| line.points.len() > 1);
-    let all = || lines.iter().flat_map(|line| &line.points).filter(|(x, y)| x.is_finite() && y.is_finite());
-    if all().next().is_none() {
-        return String::new();
-    }
-    let ends = |part: fn(&(f64, f64)) -> f64| {
-        all()
-            .map(part)
-            .fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), value| (low.min(value), high.max(value)))
-    };
-    let ((x_low, x_high), (y_low, y_high)) = (ends(|at| at.0), ends(|at| at.1));
-    let legend = lines.iter().map(entry).collect();
-    let caption = match marks.is_empty() {
-        true => String::new(),
-        false => "Dotted lines mark what has happened; the list below says what.".to_owned(),
-    };
-    let draw = |canvas: &Canvas| {
-        let (left, right) = (canvas.pick(62.0, 50.0), canvas.width - 24.0);
-        let (top, bottom) = (32.0, 32.0 + canvas.pick(230.0, 190.0));
-        let x_low = if view.from.is_some() { x_low } else { x_low.min(0.0) };
-        let x = Axis::new(Scale::Linear, x_low, x_high, left, right);
-        let y = Axis::round(y_low, y_high, canvas.pick(6, 5), bottom, top);
-        let mut body = axis_left(&y, canvas.pick(6, 5), short, left, right, names.y);
-        body.push_str(&axis_below(&x, canvas.pick(7, 4), short, top, bottom, names.x));
-        for mark in marks.iter().filter(|mark| (x.low()..=x.high()).contains(&mark.at_s)) {
-            let at = x.place(mark.at_s);
-            body.push_str(&line("mark", (at, top), (at, bottom)));
+impl Chart<'_> {
+    /// The chart of what is in view; nothing if there are no points at all.
+    pub(super) fn html(&self, mut lines: Vec<Line>) -> String {
+        lines.retain(|line| !line.points.is_empty());
+        let Some(most) = CHART_POINTS.checked_div(lines.len()) else { return String::new() };
+        for line in &mut lines {
+            line.points.retain(|(x, y)| self.view.has(*x) && y.is_finite());
+            line.points = averaged(&line.points, most.clamp(2, LINE_POINTS));
         }
-        for one in &lines {
-            body.push_str(&drawn(one, &x, &y, names));
+        if lines.iter().all(|line| line.points.is_empty()) {
+            return note(&format!("{}: nothing lies in this range.", self.title));
+        }
+        let legend = (0..lines.len()).map(|i| legend_entry(&lines, i)).collect();
+        let figure = Figure::new(self.title, legend, self.caption.into(), |canvas| self.draw(canvas, &lines));
+        readable(&figure, &lines.iter().map(|line| self.readout(line)).collect::<Vec<_>>())
+    }
+
+    fn draw(&self, canvas: &Canvas, lines: &[Line]) -> Drawing {
+        let ends = |part: fn(&(f64, f64)) -> f64| {
+            let values = lines.iter().flat_map(|line| &line.points).map(part);
+            values.fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), v| (low.min(v), high.max(v)))
+        };
+        let ((_, x_high), (y_low, y_high)) = (ends(|at| at.0), ends(|at| at.1));
+        // A line that never changes is drawn above 0.
+        let is_flat = y_low >= 0.0 && y_high - y_low <= 1e-4 * y_high;
+        let (y_low, y_high) =
+            if is_flat { (0.0, if y_high > 0.0 { y_high * 1.2 } else { 1.0 }) } else { (y_low, y_high) };
+        let y_low = if self.has_zero { y_low.min(0.0) } else { y_low };
+        let marks = self.marks.iter().filter_map(|mark| Some((self.view.over.of(mark.position)?, mark)));
+        let marks = marks.filter(|(at, _)| self.view.has(*at));
+        let x_high = marks.clone().fold(x_high, |high, (at, _)| high.max(at));
+        let (left, right) = (canvas.pick(66.0, 58.0), canvas.width - 28.0);
+        let (top, bottom) = (32.0, 32.0 + canvas.pick(190.0, 160.0));
+        let x = Axis::new(
+            Scale::Linear,
+            self.view.from.unwrap_or(0.0),
+            self.view.to.unwrap_or(x_high),
+            left,
+            right,
+        );
+        let y = Axis::round(y_low, y_high, 5, bottom, top);
+        let mut body = axis_left(&y, 5, count_tick, left, right, self.y);
+        body += &axis_below(&x, canvas.pick(7, 4), self.x.1, top, bottom, self.x.0);
+        body += &plot_area(&x, top, bottom);
+        for (i, one) in lines.iter().enumerate().filter(|(_, one)| !one.points.is_empty()) {
+            let places: Vec<_> = one.points.iter().map(|at| (px(x.place(at.0)), px(y.place(at.1)))).collect();
+            let path = places.iter().map(|(x, y)| format!("{x} {y}")).collect::<Vec<_>>().join("L");
+            let (name, stroke, (x, y)) =
+                (escape(&one.name), stroke(lines, i, &path), &places[places.len() - 1]);
+            let end = format!("<circle class=\"fill {}\" cx=\"{x}\" cy=\"{y}\" r=\"3\"/>", one.colour);
+            body += &format!("<g data-of=\"{name}\">{stroke}{end}</g>");
+        }
+        // Of marks of one kind that fall on the same spot, as when all workers join, the first stands for all.
+        let mut marks: Vec<_> = marks.map(|(at, mark)| (x.place(at), mark)).collect();
+        marks.dedup_by(|next, first| next.1.kind == first.1.kind && (next.0 - first.0).abs() < 8.0);
+        for (at, Mark { kind, what, .. }) in marks {
+            let (rule, at, what) = (line("mark", (at, top), (at, bottom)), px(at), escape(what));
+            // A failure and its recovery are often on one spot.
+            let row =
+                ["checkpoint", "membership", "failure"].iter().take_while(|other| *other != kind).count();
+            let y = top + 9.0 * row as f64;
+            let dot = format!("<circle class=\"fill\" cx=\"{at}\" cy=\"{y}\" r=\"4\"/>");
+            body += &format!("<g class=\"{kind}\"><title>{what}</title>{rule}{dot}</g>");
         }
         Drawing { height: bottom + 46.0, body }
-    };
-    Figure::new(names.title, legend, caption, draw).html(number)
-}
-
-fn drawn(one: &Line, x: &Axis, y: &Axis, names: &Names) -> String {
-    let places = one.points.iter().filter(|(x, y)| x.is_finite() && y.is_finite());
-    let path: String = places
-        .clone()
-        .enumerate()
-        .map(|(i, at)| {
-            format!("{}{} {}", if i == 0 { "M" } else { "L" }, px(x.place(at.0)), px(y.place(at.1)))
-        })
-        .collect();
-    let name = escape(&one.name);
-    let mut body =
-        format!("<g class=\"c{}\" data-of=\"{name}\"><path class=\"mean\" d=\"{path}\"/>", one.colour % 12);
-    // What a pointer reads.
-    let each = one.points.len().div_ceil(80);
-    for at in places.step_by(each) {
-        body.push_str(&format!(
-            "<circle class=\"spot\" cx=\"{}\" cy=\"{}\" r=\"5\"><title>{name}: {} {} at {} {}</title></circle>",
-            px(x.place(at.0)),
-            px(y.place(at.1)),
-            short(at.1),
-            escape(names.y),
-            short(at.0),
-            escape(names.x)
-        ));
     }
-    body + "</g>\n"
+
+    fn readout(&self, line: &Line) -> Readout {
+        let text = |(i, &(x, y)): (usize, &(f64, f64))| {
+            let from = f64::midpoint(line.points[i.saturating_sub(1)].0, x);
+            (from as f32, format!("{} at {}", short(y), self.x.1(x)))
+        };
+        Readout { name: line.name.clone(), texts: line.points.iter().enumerate().map(text).collect() }
+    }
 }
 
-fn entry(line: &Line) -> String {
-    let name = escape(&line.name);
+/// At most so many points, each the mean of some that follow each other.
+fn averaged(points: &[(f64, f64)], most: usize) -> Vec<(f64, f64)> {
+    let mean = |some: &[(f64, f64)]| {
+        let (x, y) = some.iter().fold((0.0, 0.0), |sum, at| (sum.0 + at.0, sum.1 + at.1));
+        (x / some.len() as f64, y / some.len() as f64)
+    };
+    points.chunks(points.len().div_ceil(most).max(1)).map(mean).collect()
+}
+
+/// A path in the colour and dashes of one of these lines.
+fn stroke(lines: &[Line], i: usize, path: &str) -> String {
+    let colour = &lines[i].colour;
+    let dash = nth_dash(lines[..i].iter().filter(|other| other.colour == *colour).count());
+    format!("<path class=\"mean {colour}\"{dash} d=\"M{path}\"/>")
+}
+
+fn legend_entry(lines: &[Line], i: usize) -> String {
+    let (name, stroke) = (escape(&lines[i].name), stroke(lines, i, "1 7H31"));
     format!(
-        "<li><button type=\"button\" data-of=\"{name}\" aria-pressed=\"true\"><svg class=\"swatch\" width=\"24\" \
-         height=\"14\" viewBox=\"0 0 24 14\" aria-hidden=\"true\"><g class=\"c{}\"><path class=\"mean\" d=\"M1 7H23\"/></g>\
-         </svg>{name}</button></li>",
-        line.colour % 12
+        "<li><button type=\"button\" data-of=\"{name}\" aria-pressed=\"true\"><svg class=\"swatch\" width=\"32\" \
+         height=\"14\" aria-hidden=\"true\">{stroke}</svg>{name}</button></li>"
     )
 }

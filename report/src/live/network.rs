@@ -1,71 +1,191 @@
-//! Draws who exchanges gradients and values with whom.
+//! Draws the processes of a run as a graph: clients, workers, shards and standbys in columns, below the coordinator.
 
-use super::LiveRun;
-use crate::html::canvas::{Anchor, Canvas, Drawing, Figure, line, text};
-use crate::html::px;
+use super::data::{LiveRun, LiveShard, LiveWorker};
+use super::markup::{Cell, Section, colour, filled, legend, number, table};
+use super::workers::{health, remark, stragglers_first};
+use crate::figures::{Unit, count_tick};
+use crate::html::canvas::{Anchor, Canvas, Drawing, Figure, cell, line, rectangle, text};
+use crate::html::{escape, px};
 
-/// More workers than these are counted, not drawn.
-const WORKERS_MAX: usize = 24;
+/// Most workers, and most shards, that are drawn with their edges. Further ones are small squares.
+const NODES_MAX: usize = 10;
+/// A shard reports about once a second, and counts as silent after this many.
+const SILENT_S: f64 = 5.0;
+const NODE_HEIGHT: f64 = 38.0;
+/// Where the columns begin, below the coordinator.
+const TOP: f64 = 62.0;
 
-/// Servers in the upper row, with server 0 and its coordinator first, and workers below. A line is as thick as what
-/// its worker has sent and received beside the others.
-pub(super) fn network(number: usize, run: &LiveRun) -> String {
-    let mut servers: Vec<u32> =
-        run.shards.iter().flat_map(|s| [Some(s.server), s.standby]).flatten().collect();
-    servers.sort_unstable();
-    servers.dedup();
-    if servers.is_empty() || run.workers.is_empty() {
-        return String::new();
-    }
-    let workers = &run.workers[..run.workers.len().min(WORKERS_MAX)];
-    let most = workers.iter().map(|w| w.bytes_up + w.bytes_down).max().unwrap_or(0).max(1) as f64;
-    let draw = |canvas: &Canvas| {
-        let per_row = canvas.pick(8, 4);
-        let place = |i: usize, count: usize, top: f64| {
-            let (row, column) = (i / per_row, i % per_row);
-            let in_row = (count - row * per_row).min(per_row);
-            let step = canvas.width / in_row as f64;
-            (step * (column as f64 + 0.5), top + row as f64 * 58.0)
-        };
-        let above = servers.len().div_ceil(per_row) as f64 * 58.0;
-        let mut body = String::new();
-        for (i, worker) in workers.iter().enumerate() {
-            let from = place(i, workers.len(), 90.0 + above);
-            let width = 0.6 + 4.0 * (worker.bytes_up + worker.bytes_down) as f64 / most;
-            for j in 0..servers.len() {
-                let to = place(j, servers.len(), 28.0);
-                let edge = line("edge", from, to);
-                body.push_str(&edge.replace("/>", &format!(" stroke-width=\"{}\"/>", px(width))));
-            }
-        }
-        for (j, server) in servers.iter().enumerate() {
-            let is_silent = run.shards.iter().any(|shard| shard.server == *server && shard.silent_s > 5.0);
-            node(&mut body, place(j, servers.len(), 28.0), 11, is_silent, &format!("server {server}"));
-        }
-        for (i, worker) in workers.iter().enumerate() {
-            let is_bad = worker.state != "active" && worker.state != "left";
-            let name = format!("worker {}", worker.worker);
-            node(&mut body, place(i, workers.len(), 90.0 + above), worker.worker as usize, is_bad, &name);
-        }
-        Drawing { height: 130.0 + above + workers.len().div_ceil(per_row) as f64 * 58.0, body }
-    };
-    let more = run.workers.len() - workers.len();
-    let caption = match more {
-        0 => "A dashed frame is a process that is silent or gone.".to_owned(),
-        _ => format!(
-            "{more} workers more are in the table below. A dashed frame is a process that is silent or gone."
-        ),
-    };
-    Figure::new("Who talks to whom", String::new(), caption, draw).html(number)
+/// A process, a shard or a group of clients.
+struct Node {
+    name: String,
+    /// Its second line.
+    detail: String,
+    /// The class of its state.
+    health: &'static str,
+    /// Its state in words.
+    state: String,
 }
 
-fn node(body: &mut String, (x, y): (f64, f64), colour: usize, is_bad: bool, name: &str) {
-    let class = if is_bad { "node bad" } else { "node" };
-    body.push_str(&format!(
-        "<g class=\"c{}\"><rect class=\"{class}\" x=\"{}\" y=\"{}\" width=\"72\" height=\"30\" rx=\"5\"/></g>\n",
-        colour % 12,
-        px(x - 36.0),
-        px(y - 15.0)
-    ));
-    body.push_str(&text(x, y + 4.0, Anchor::Middle, "", name));
+pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
+    let mut workers = stragglers_first(run);
+    let drawn = workers.len().min(NODES_MAX);
+    workers[..drawn].sort_by_key(|worker| worker.worker);
+    workers[drawn..].sort_by_key(|worker| worker.worker);
+    let states = [("good", "at work"), ("waits", "waits"), ("bad", "silent or dead"), ("away", "not there")];
+    let caption = "A line between a worker and a shard is as thick as its bytes per second. Dashed lines carry orders \
+                   and replication.";
+    let graph = Figure::new("Who talks to whom", legend(states), caption.into(), |canvas| {
+        draw(canvas, run, &workers)
+    });
+    let shards = run.shards.iter().flat_map(|s| [Some(shard(run, s)), standby(run, s)]).flatten();
+    let nodes = [coordinator(run)].into_iter().chain(shards).chain(workers.iter().map(|w| worker(w)));
+    let rows = nodes.map(|n| [Cell::dotted(n.health, &n.name), Cell::text(&n.detail), Cell::words(&n.state)]);
+    vec![
+        Section::new("network", graph.html(None)),
+        Section::new("nodes", table("Who waits for whom", ["node", "place or traffic", "state"], rows, "")),
+    ]
+}
+
+fn coordinator(run: &LiveRun) -> Node {
+    let health = match run.phase.as_str() {
+        "failed" | "unreachable" => "bad",
+        "gathering" => "waits",
+        "done" => "away",
+        _ => "good",
+    };
+    Node { name: "coordinator".into(), detail: "server 0".into(), health, state: run.phase.clone() }
+}
+
+fn worker(worker: &LiveWorker) -> Node {
+    let state = match (worker.state.as_str(), remark(worker)) {
+        (state, remark) if remark.is_empty() => state.to_owned(),
+        ("active", remark) => remark,
+        (state, remark) => format!("{state}; {remark}"),
+    };
+    Node {
+        name: format!("worker {}", worker.worker),
+        detail: per_second(worker.bytes_per_s),
+        health: health(worker),
+        state,
+    }
+}
+
+fn shard(run: &LiveRun, shard: &LiveShard) -> Node {
+    let (health, state) = match shard.silent_s {
+        _ if !run.is_live => ("away", run.phase.clone()),
+        None => ("away", "expected".into()),
+        Some(silent) if silent > SILENT_S => ("bad", format!("silent for {silent:.0} s")),
+        Some(_) => ("good", "active".into()),
+    };
+    Node { name: format!("shard {}", shard.shard), detail: format!("server {}", shard.server), health, state }
+}
+
+fn standby(run: &LiveRun, shard: &LiveShard) -> Option<Node> {
+    let (health, state) = match shard.is_replicated {
+        _ if !run.is_live => ("away", run.phase.clone()),
+        true => ("good", "complete".into()),
+        false => ("waits", "is being filled".into()),
+    };
+    Some(Node {
+        name: format!("standby {}", shard.shard),
+        detail: format!("server {}", shard.standby?),
+        health,
+        state,
+    })
+}
+
+fn clients(worker: &LiveWorker) -> Option<Node> {
+    let (count, state) = (worker.clients?, format!("assigned to worker {}", worker.worker));
+    let detail = if count == 1 { "client" } else { "clients" }.into();
+    Some(Node { name: count_tick(count.into()), detail, health: health(worker), state })
+}
+
+fn per_second(bytes: Option<f64>) -> String {
+    bytes.map_or_else(String::new, |bytes| format!("{}/s", number(Unit::Bytes, Some(bytes))))
+}
+
+fn draw(canvas: &Canvas, run: &LiveRun, workers: &[&LiveWorker]) -> Drawing {
+    let (workers, more_workers) = workers.split_at(workers.len().min(NODES_MAX));
+    let (shards, more_shards) = run.shards.split_at(run.shards.len().min(NODES_MAX));
+    // The left and right side of each column.
+    let [of_clients, of_workers, of_shards, of_standbys] = canvas.pick(
+        [(2.0, 68.0), (96.0, 206.0), (430.0, 530.0), (578.0, 678.0)],
+        [(1.0, 47.0), (53.0, 139.0), (189.0, 257.0), (265.0, 335.0)],
+    );
+    let height = (NODE_HEIGHT + 12.0) * workers.len().max(shards.len()) as f64;
+    let middle = |i: usize, count: usize| TOP + height * (i as f64 + 0.5) / count as f64;
+    let values = run.shards.iter().map(|shard| shard.values).sum::<u64>().max(1) as f64;
+    // Each push and pull goes to every shard, so that a shard has its share of a worker's bytes.
+    let rate = |w: &LiveWorker, s: &LiveShard| w.bytes_per_s.map(|all| all * s.values as f64 / values);
+    let fastest = workers.iter().flat_map(|w| shards.iter().filter_map(|s| rate(w, s))).fold(1.0, f64::max);
+    let spine = f64::midpoint(of_shards.0, of_shards.1);
+    let mut edges =
+        line("order", (spine, 22.0), (spine, middle(shards.len().saturating_sub(1), shards.len())));
+    let mut nodes = coordinator(run).svg((of_shards.0 - 8.0, of_shards.1 + 8.0), 22.0);
+    for (i, one) in workers.iter().enumerate() {
+        let (y, colour) = (middle(i, workers.len()), colour(one.worker));
+        for (j, to) in shards.iter().enumerate() {
+            let (rate, bend) = (rate(one, to), f64::midpoint(of_workers.1, of_shards.0));
+            let [from_y, to_y, width] =
+                [y, middle(j, shards.len()), 0.7 + 4.3 * rate.unwrap_or(0.0) / fastest].map(px);
+            edges += &format!(
+                "<path class=\"edge {colour}\" stroke-width=\"{width}\" d=\"M{} {from_y}C{bend} {from_y} {bend} {to_y} {} \
+                 {to_y}\"><title>worker {} and shard {}: {}</title></path>",
+                of_workers.1,
+                of_shards.0,
+                one.worker,
+                to.shard,
+                per_second(rate)
+            );
+        }
+        if let Some(clients) = clients(one) {
+            edges += &line("axis", (of_clients.1, y), (of_workers.0, y));
+            nodes += &clients.svg(of_clients, y);
+        }
+        nodes += &worker(one).svg(of_workers, y);
+        nodes += &filled(&colour, &cell(of_workers.1 - 4.0, y - 4.0, 8.0, 8.0));
+    }
+    for (j, one) in shards.iter().enumerate() {
+        let y = middle(j, shards.len());
+        nodes += &shard(run, one).svg(of_shards, y);
+        if let Some(standby) = standby(run, one) {
+            edges += &line("order", (of_shards.1, y), (of_standbys.0, y));
+            nodes += &standby.svg(of_standbys, y);
+        }
+    }
+    let mut drawing = Drawing { height: TOP + height, body: edges + &nodes };
+    squares(&mut drawing, canvas, "workers", more_workers.iter().map(|one| worker(one)));
+    squares(&mut drawing, canvas, "shards", more_shards.iter().map(|one| shard(run, one)));
+    drawing
+}
+
+/// Adds nodes below a drawing, as small squares.
+fn squares(drawing: &mut Drawing, canvas: &Canvas, what: &str, nodes: impl ExactSizeIterator<Item = Node>) {
+    let (count, per_row, top) = (nodes.len(), (canvas.width / 14.0) as usize, drawing.height + 28.0);
+    if count == 0 {
+        return;
+    }
+    drawing.body += &text(2.0, top - 8.0, Anchor::Start, "name", &format!("further {what}: {count}"));
+    for (i, node) in nodes.enumerate() {
+        let (x, y) = (2.0 + 14.0 * (i % per_row) as f64, top + 14.0 * (i / per_row) as f64);
+        drawing.body += &node.group(&rectangle("fill", x, y, 11.0, 11.0));
+    }
+    drawing.height = top + 14.0 * count.div_ceil(per_row) as f64;
+}
+
+impl Node {
+    fn svg(&self, (left, right): (f64, f64), y: f64) -> String {
+        let x = f64::midpoint(left, right);
+        let parts = [
+            rectangle("node", left, y - NODE_HEIGHT / 2.0, right - left, NODE_HEIGHT),
+            text(x, y - 3.0, Anchor::Middle, "", &self.name),
+            text(x, y + 13.0, Anchor::Middle, "soft", &self.detail),
+        ];
+        self.group(&parts.concat())
+    }
+
+    fn group(&self, content: &str) -> String {
+        let title = escape(&format!("{}: {}", self.name, self.state));
+        format!("<g class=\"{}\"><title>{title}</title>{content}</g>", self.health)
+    }
 }

@@ -1,0 +1,164 @@
+//! Describes the workers and shards of a run, from its plan, its status and its profiles.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use windlass_common::ids::{ShardId, WorkerId};
+use windlass_common::plan::Plan;
+use windlass_common::recorder::WORKER_SPANS;
+use windlass_common::wire::{Profile, Source, Span, Status, Times, Wait, WorkerStatus};
+use windlass_report::live::{Breakdown, LiveShard, LiveSlice, LiveSpan, LiveWorker};
+
+use super::listener::Sample;
+use crate::figures::counted;
+
+/// About so many slices are listed: those of the first variables.
+const SLICES_MAX: usize = 1000;
+/// The workers that are named as those that somebody waits for.
+const NAMED_MAX: usize = 4;
+
+fn seconds(us: u64) -> f64 {
+    us as f64 / 1e6
+}
+
+pub(super) fn breakdown(times: &Times) -> Breakdown {
+    Breakdown {
+        pushes: times.pushes,
+        pull_s: seconds(times.pull_us),
+        compute_s: seconds(times.compute_us),
+        encode_s: seconds(times.encode_us),
+        push_s: seconds(times.push_us),
+        wait_s: seconds(times.wait_us),
+        update_s: seconds(times.update_us),
+    }
+}
+
+/// Finds a profile among those that the coordinator has ordered by their sources.
+fn profile(profiles: &[Profile], source: Source) -> Option<&Profile> {
+    profiles.get(profiles.binary_search_by_key(&source, |profile| profile.source).ok()?)
+}
+
+/// The shards as the plan places them.
+pub(super) fn planned_shards(plan: &Plan) -> Vec<LiveShard> {
+    let Ok(placement) = plan.placement() else { return Vec::new() };
+    let mut variables = Vec::from_iter(placement.slices().iter().map(|slice| slice.variable));
+    variables.sort_unstable();
+    let shard = |shard: ShardId| {
+        let slices = placement.of_shard(shard).iter();
+        let slices =
+            slices.filter(|slice| variables.get(SLICES_MAX).is_none_or(|last| slice.variable <= *last));
+        let slices = slices.map(|slice| LiveSlice {
+            variable: slice.variable.0,
+            name: plan.model.variables[slice.variable.index()].name.clone(),
+            start: slice.start,
+            values: slice.len,
+        });
+        let (server, values) = (plan.cluster.server_of(shard).0, placement.values_of(shard));
+        LiveShard { shard: shard.0, server, values, slices: slices.collect(), ..LiveShard::default() }
+    };
+    (0..placement.shards()).map(ShardId).map(shard).collect()
+}
+
+/// Adds to the planned shards what they have reported.
+pub(super) fn report_shards(shards: &mut [LiveShard], status: &Status, profiles: &[Profile]) {
+    for replicas in &status.placement {
+        let Some(shard) = shards.get_mut(replicas.shard.index()) else { continue };
+        (shard.server, shard.standby) = (replicas.primary.0, replicas.standby.map(|server| server.0));
+        shard.is_replicated = replicas.is_full;
+    }
+    for report in &status.shards {
+        let Some(shard) = shards.get_mut(report.shard.index()) else { continue };
+        [shard.queue, shard.held, shard.parked] = [report.queue, report.held, report.parked].map(Some);
+        (shard.version, shard.bytes) = (Some(report.version.0), Some(report.bytes));
+        shard.silent_s = Some(seconds(report.silent_us));
+        let total = profile(profiles, Source::Shard(report.shard)).map(|profile| profile.total);
+        shard.update_s =
+            total.filter(|total| total.pushes > 0).map(|t| seconds(t.update_us) / t.pushes as f64);
+    }
+}
+
+/// The workers. Their rates are those between two samples, or else over all their time.
+pub(super) fn workers(
+    status: &Status,
+    profiles: &[Profile],
+    between: Option<(&Sample, &Sample)>,
+) -> Vec<LiveWorker> {
+    let waits: BTreeMap<WorkerId, &Wait> = status.blocked.iter().map(|b| (b.worker, &b.wait)).collect();
+    let mut waiters = BTreeMap::<WorkerId, BTreeSet<WorkerId>>::new();
+    for blocked in &status.blocked {
+        for &other in blocked.wait.workers() {
+            waiters.entry(other).or_default().insert(blocked.worker);
+        }
+    }
+    let start_us = timeline_start(profiles);
+    let worker = |worker: &WorkerStatus| {
+        let profile = profile(profiles, Source::Worker(worker.worker));
+        let times = profile.map(|profile| breakdown(&profile.total)).unwrap_or_default();
+        let all = (times.pushes, worker.bytes_up + worker.bytes_down, times.total_s());
+        let (pushes, bytes, took) = between.and_then(|samples| growth(worker.worker, samples)).unwrap_or(all);
+        let per_second = |count: u64| (took > 0.0).then(|| count as f64 / took);
+        let spans = profile.into_iter().flat_map(spans).filter(|span| span.end_us > start_us).map(|span| {
+            let from = span.start_us.max(start_us);
+            let (at_s, seconds) = (seconds(from - start_us), seconds(span.end_us.saturating_sub(from)));
+            LiveSpan { activity: span.activity.to_string(), step: span.step.0, at_s, seconds }
+        });
+        LiveWorker {
+            worker: worker.worker.0,
+            state: worker.state.to_string(),
+            clock: Some(worker.clock.0),
+            silent_s: worker.silent_us.map(seconds),
+            staleness: worker.staleness.map(f64::from),
+            steps_per_s: per_second(pushes),
+            bytes_up: Some(worker.bytes_up),
+            bytes_down: Some(worker.bytes_down),
+            bytes_per_s: per_second(bytes),
+            idle_share: (times.pushes > 0).then(|| 1.0 - times.compute_s / times.total_s()),
+            clients: Some(worker.clients),
+            waits: waits.get(&worker.worker).map_or_else(String::new, |wait| in_words(wait)),
+            holds_up: waiters.get(&worker.worker).map_or(0, |waiters| waiters.len() as u32),
+            times,
+            spans: spans.collect(),
+        }
+    };
+    status.workers.iter().map(worker).collect()
+}
+
+fn spans(profile: &Profile) -> impl Iterator<Item = &Span> {
+    profile.spans.iter().chain(&profile.open)
+}
+
+/// From when on no worker has dropped a span, so that the timeline has no holes.
+fn timeline_start(profiles: &[Profile]) -> u64 {
+    let workers = || profiles.iter().filter(|profile| matches!(profile.source, Source::Worker(_)));
+    let first = |profile| spans(profile).next().map(|span| span.start_us);
+    let of_full_rings = workers().filter(|profile| profile.spans.len() >= WORKER_SPANS).filter_map(first);
+    of_full_rings.max().or_else(|| workers().filter_map(first).min()).unwrap_or(0)
+}
+
+/// The pushes, bytes and seconds of a worker between two samples; `None` if it was started in between.
+fn growth(worker: WorkerId, (first, last): (&Sample, &Sample)) -> Option<(u64, u64, f64)> {
+    let counts = |sample: &Sample| {
+        let status = sample.workers[sample.workers.binary_search_by_key(&worker, |w| w.worker).ok()?];
+        Some((
+            profile(&sample.profiles, Source::Worker(worker))?.total.pushes,
+            status.bytes_up + status.bytes_down,
+        ))
+    };
+    let (before, now, took) = (counts(first)?, counts(last)?, last.at_s - first.at_s);
+    (took > 0.0).then_some((now.0.checked_sub(before.0)?, now.1.checked_sub(before.1)?, took))
+}
+
+fn in_words(wait: &Wait) -> String {
+    let more = wait.workers().len().saturating_sub(NAMED_MAX);
+    let named = wait.workers().iter().take(NAMED_MAX).map(ToString::to_string);
+    let named = Vec::from_iter(named.chain((more > 0).then(|| format!("{more} more")))).join(", ");
+    match wait {
+        Wait::Start => "all to join".into(),
+        Wait::Pushes { .. } => named,
+        Wait::Close { .. } => "the coordinator, which closes the step".into(),
+        Wait::Cohort { .. } => "a round with clients of its own".into(),
+        Wait::Slowest { clock, needed, .. } => {
+            format!("{named}, {} behind", counted(needed.0.saturating_sub(clock.0) as u32, "step"))
+        }
+        Wait::Result { .. } => format!("{named} to finish"),
+    }
+}

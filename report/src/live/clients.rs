@@ -1,0 +1,72 @@
+//! Draws the federated clients of a run.
+
+use super::chart::{Chart, Line};
+use super::data::{LiveClient, LiveRun};
+use super::markup::{Cell, Section, mode_colour, note, table};
+use super::view::View;
+use crate::figures::{Unit, short};
+use crate::html::heat;
+
+/// Most clients in the table.
+const ROWS_MAX: usize = 100;
+
+pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
+    let counts = Vec::from_iter(run.clients.iter().map(|client| client.class_counts.clone()));
+    let classes = heat::partition(&counts, &shown(run, counts.len()));
+    vec![
+        Section::new("classes", classes.map_or_else(String::new, |figure| figure.html(None))),
+        Section::new("client-accuracy", accuracies(run)),
+        Section::new("clients", rows(run)),
+    ]
+}
+
+fn shown(run: &LiveRun, count: usize) -> String {
+    match run.client_count as usize {
+        all if all <= count => format!("all {all} clients"),
+        all => format!("the first {count} of {all} clients"),
+    }
+}
+
+fn accuracies(run: &LiveRun) -> String {
+    let mut sorted = Vec::from_iter(run.clients.iter().filter_map(|client| client.accuracy));
+    if sorted.is_empty() {
+        return note("A run with --client-holdout shows the accuracy over clients here when it is done.");
+    }
+    sorted.sort_by(f64::total_cmp);
+    let points =
+        (1..).zip(&sorted).map(|(i, share)| (100.0 * f64::from(i) / sorted.len() as f64, 100.0 * share));
+    let chart = Chart {
+        title: "Accuracy over clients",
+        x: ("% of clients, the worst first", short),
+        y: "%",
+        has_zero: false,
+        caption: &format!("The result on the held-out examples of {}.", shown(run, run.clients.len())),
+        marks: &[],
+        view: &View::default(),
+    };
+    chart.html(vec![Line { name: "accuracy".into(), colour: mode_colour(run), points: points.collect() }])
+}
+
+fn rows(run: &LiveRun) -> String {
+    let largest_classes = |client: &LiveClient| {
+        let mut classes =
+            Vec::from_iter(client.class_counts.iter().zip(&run.classes).filter(|(count, _)| **count > 0));
+        classes.sort_by_key(|(count, _)| std::cmp::Reverse(**count));
+        Vec::from_iter(classes.iter().take(3).map(|(count, name)| format!("{name} ({count})"))).join(", ")
+    };
+    let rows = run.clients.iter().take(ROWS_MAX).map(|client| {
+        [
+            Cell::text(&client.name),
+            Cell::count(client.class_counts.iter().copied().reduce(u64::saturating_add)),
+            Cell::count(Some(client.used)),
+            Cell::count(Some(client.late)),
+            Cell::count(Some(client.dropped)),
+            Cell::number(Unit::Loss, client.loss),
+            Cell::number(Unit::Share, client.accuracy),
+            Cell::text(&largest_classes(client)),
+        ]
+    });
+    let heads =
+        ["client", "examples", "used", "late", "dropped out", "last loss", "accuracy", "largest classes"];
+    table("Clients", heads, rows, &format!("These are {}.", shown(run, ROWS_MAX)))
+}

@@ -1,0 +1,147 @@
+//! Writes the pieces that all pages of the dashboard are made of.
+
+use serde::Serialize;
+
+use super::data::LiveRun;
+use crate::figures::{Unit, single};
+use crate::html::axis::Axis;
+use crate::html::canvas::Figure;
+use crate::html::key::{COLOURS, entry};
+use crate::html::{escape, px};
+
+/// A part of a page, which is updated when it has changed.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Section {
+    /// Its id on the page.
+    pub id: &'static str,
+    /// Its content.
+    pub html: String,
+}
+
+impl Section {
+    pub(super) fn new(id: &'static str, html: String) -> Self {
+        Self { id, html }
+    }
+}
+
+/// The cell of a table. Text gets into one only by being escaped.
+pub(super) struct Cell(String);
+
+impl Cell {
+    pub(super) fn text(text: &str) -> Self {
+        Self(format!("<td>{}</td>", escape(text)))
+    }
+
+    /// Text that may be folded.
+    pub(super) fn words(text: &str) -> Self {
+        Self(format!("<td class=\"words\">{}</td>", escape(text)))
+    }
+
+    pub(super) fn number(unit: Unit, value: Option<f64>) -> Self {
+        Self::text(&number(unit, value))
+    }
+
+    pub(super) fn count(count: Option<impl Into<u64>>) -> Self {
+        Self::number(Unit::Count, count.map(|count| count.into() as f64))
+    }
+
+    pub(super) fn bytes(bytes: Option<u64>) -> Self {
+        Self::number(Unit::Bytes, bytes.map(|bytes| bytes as f64))
+    }
+
+    /// Text behind a dot, in the colour of this class.
+    pub(super) fn dotted(class: &str, text: &str) -> Self {
+        Self(format!("<td class=\"dot {class}\">{}</td>", escape(text)))
+    }
+
+    pub(super) fn link(address: &str, text: &str) -> Self {
+        Self(format!("<td><a href=\"{}\">{}</a></td>", escape(address), escape(text)))
+    }
+}
+
+/// A table under a heading, with a note below; nothing if it has no rows.
+pub(super) fn table<const N: usize>(
+    title: &str,
+    heads: [&str; N],
+    rows: impl Iterator<Item = [Cell; N]>,
+    note: &str,
+) -> String {
+    let rows: String = rows.map(|cells| format!("<tr>{}</tr>", cells.map(|cell| cell.0).concat())).collect();
+    if rows.is_empty() {
+        return rows;
+    }
+    let heads = heads.map(|head| format!("<th scope=\"col\">{head}</th>")).concat();
+    format!(
+        "<h3>{title}</h3><div class=\"scroll\" tabindex=\"0\" role=\"region\" aria-label=\"{title}\"><table><thead><tr>{heads}\
+         </tr></thead><tbody>{rows}</tbody></table></div>{}",
+        self::note(note)
+    )
+}
+
+pub(super) fn note(text: &str) -> String {
+    format!("<p class=\"note\">{}</p>", escape(text))
+}
+
+/// A number in its unit, or a dash if it is not known.
+pub(super) fn number(unit: Unit, value: Option<f64>) -> String {
+    single(unit, value.unwrap_or(f64::NAN))
+}
+
+/// The address of a run's first page.
+pub(super) fn address(run: &LiveRun) -> String {
+    let byte = |byte: u8| match byte.is_ascii_alphanumeric() || b"-_.".contains(&byte) {
+        true => char::from(byte).to_string(),
+        false => format!("%{byte:02X}"),
+    };
+    format!("/runs/{}", run.name.bytes().map(byte).collect::<String>())
+}
+
+/// The class with the colour of the worker or shard with this number.
+pub(super) fn colour(number: u32) -> String {
+    format!("c{}", number as usize % COLOURS)
+}
+
+/// The class with the colour of a run's mode. The order is that in which modes are compared by default.
+pub(super) fn mode_colour(run: &LiveRun) -> String {
+    let modes = ["sync", "async", "ssp", "fedavg", "fedbuff", "fedasync", "softsync", "batchsync"];
+    colour(modes.iter().position(|mode| run.mode.starts_with(mode)).unwrap_or(modes.len()) as u32)
+}
+
+/// A legend of squares, from pairs of a class and its meaning.
+pub(super) fn legend<'a>(entries: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
+    let square = |(class, words)| entry(&filled(class, "M1 1h12v12h-12z"), 14, words, "");
+    entries.into_iter().map(square).collect()
+}
+
+/// A path, filled with the colour of this class.
+pub(super) fn filled(class: &str, path: &str) -> String {
+    format!("<path class=\"fill {class}\" d=\"{path}\"/>")
+}
+
+/// What a pointer reads of one series: each text holds from its place on the horizontal axis to that of the next.
+#[derive(Serialize)]
+pub(super) struct Readout {
+    pub(super) name: String,
+    pub(super) texts: Vec<(f32, String)>,
+}
+
+/// The area of a drawing in which a pointer reads.
+pub(super) fn plot_area(x: &Axis, top: f64, bottom: f64) -> String {
+    let (low, high) = (x.low(), x.high());
+    let [left, top, width, height] = [x.place(low), top, x.place(high) - x.place(low), bottom - top].map(px);
+    format!(
+        "<rect class=\"plot\" x=\"{left}\" y=\"{top}\" width=\"{width}\" height=\"{height}\" data-low=\"{low}\" \
+         data-high=\"{high}\"/>"
+    )
+}
+
+/// A figure with a [`plot_area`], which is read by pointer or by arrow keys.
+pub(super) fn readable(figure: &Figure, readouts: &[Readout]) -> String {
+    let readouts = serde_json::to_string(readouts).expect("texts and numbers can be written as JSON");
+    format!(
+        "<div tabindex=\"0\" role=\"group\" aria-label=\"{}: arrow keys read it\" data-readouts=\"{}\">{}</div>",
+        escape(&figure.title),
+        escape(&readouts),
+        figure.html(None)
+    )
+}

@@ -1,0 +1,116 @@
+//! Draws the federated rounds of a run.
+
+use super::breakdown::{Columns, Part};
+use super::chart::{Chart, Line};
+use super::curves::models;
+use super::data::{CohortMember, LiveRound, LiveRun};
+use super::markup::{Cell, Section, mode_colour, table};
+use super::view::View;
+use crate::figures::{Unit, count_tick, single, time_unit};
+
+/// The newest rounds whose time is broken down, and those whose cohorts are listed.
+const COLUMNS_MAX: usize = 40;
+const ROWS_MAX: usize = 10;
+
+const OF_CLIENTS: [Part; 4] = [
+    ("pull", "download", |times| times.pull_s),
+    ("compute", "training", |times| times.compute_s),
+    ("push", "upload", |times| times.encode_s + times.push_s),
+    ("wait", "waiting", |times| times.wait_s),
+];
+
+const OF_SERVERS: [Part; 3] = [
+    ("wait", "waiting for the first update", |times| times.wait_s),
+    ("push", "collecting the others", |times| times.push_s),
+    ("update", "aggregating", |times| times.update_s),
+];
+
+pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
+    // Workers report every other second, so that the newest rounds are not complete.
+    let is_reported =
+        |round: &&LiveRound| round.seconds.is_some() && round.client_times.pushes >= round.used.max(1);
+    let reported = Vec::from_iter(run.rounds.iter().filter(is_reported));
+    let reported = &reported[reported.len().saturating_sub(COLUMNS_MAX)..];
+    let caption = "The mean over the clients. Those of one worker share its download and its waiting.";
+    let clients = Columns {
+        title: "Processing time of a client",
+        x: "round",
+        caption,
+        parts: &OF_CLIENTS,
+        is_per_push: true,
+    };
+    let clients = match reported {
+        // Without rounds each worker has a pace of its own.
+        [] => Columns { x: "worker", ..clients }.html(run.workers.iter().map(|w| (w.worker.into(), w.times))),
+        _ => clients.html(reported.iter().map(|round| (round.round, round.client_times))),
+    };
+    let caption = "From the opening of a round to its new model, on shard 0.";
+    let servers = Columns {
+        title: "Time of the aggregation",
+        x: "round",
+        caption,
+        parts: &OF_SERVERS,
+        is_per_push: false,
+    };
+    vec![
+        Section::new("client-times", clients),
+        Section::new(
+            "server-times",
+            servers.html(reported.iter().map(|round| (round.round, round.server_times))),
+        ),
+        Section::new("round-times", durations(run)),
+        models(run),
+        Section::new("cohorts", cohorts(run)),
+    ]
+}
+
+fn durations(run: &LiveRun) -> String {
+    let mut points =
+        Vec::from_iter(run.rounds.iter().filter_map(|round| Some((round.round as f64, round.seconds?))));
+    let Some(&(first, _)) = points.first() else { return String::new() };
+    let mut sorted = Vec::from_iter(points.iter().map(|(_, seconds)| *seconds));
+    sorted.sort_by(f64::total_cmp);
+    // By the nearest rank.
+    let [median, p95] = [50, 95].map(|percent| sorted[(sorted.len() * percent).div_ceil(100) - 1]);
+    let (unit_s, unit) = time_unit(p95);
+    points.iter_mut().for_each(|(_, seconds)| *seconds /= unit_s);
+    let [median, p95] = [median, p95].map(|seconds| single(Unit::Duration, seconds));
+    let caption = &format!("Of these {} rounds: median {median}, 95th percentile {p95}.", sorted.len());
+    let view = &View { from: Some(first), ..View::default() };
+    let chart = Chart {
+        title: "Time of rounds",
+        has_zero: true,
+        x: ("round", count_tick),
+        y: unit.trim(),
+        caption,
+        marks: &[],
+        view,
+    };
+    chart.html(vec![Line { name: "time".into(), colour: mode_colour(run), points }])
+}
+
+fn cohorts(run: &LiveRun) -> String {
+    let member = |member: &CohortMember| {
+        let client = run.clients.get(member.client as usize);
+        let name = client.map_or_else(|| member.client.to_string(), |client| client.name.clone());
+        match member.weight {
+            Some(weight) => format!("{name} ({})", single(Unit::Share, weight)),
+            None => format!("{name} ({})", member.outcome),
+        }
+    };
+    let rows = run.rounds.iter().rev().take(ROWS_MAX).map(|round| {
+        let more = round.asked.saturating_sub(round.cohort.len() as u64);
+        let members = round.cohort.iter().map(member).chain((more > 0).then(|| format!("and {more} more")));
+        [
+            Cell::count(Some(round.round)),
+            Cell::number(Unit::Duration, round.seconds),
+            Cell::count(Some(round.asked)),
+            Cell::count(Some(round.used)),
+            Cell::count(Some(round.late)),
+            Cell::count(Some(round.lost)),
+            Cell::text(&Vec::from_iter(members).join(", ")),
+        ]
+    });
+    let heads = ["round", "time", "asked", "used", "late", "lost", "clients, with their weights"];
+    table("Cohorts of the last rounds", heads, rows, "A lost client has dropped out, or has sent nothing.")
+}

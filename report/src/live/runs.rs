@@ -1,0 +1,82 @@
+//! Sums up runs: all in a table, and each at the head of its pages.
+
+use super::curves::charts;
+use super::data::LiveRun;
+use super::markup::{Cell, Section, address, mode_colour, number, table};
+use super::view::{Tab, View};
+use crate::figures::{Unit, grouped};
+use crate::html::escape;
+
+/// The sections of the page of all runs. `more` runs are older, and not shown.
+pub fn overview(runs: &[&LiveRun], more: usize, view: &View) -> Vec<Section> {
+    let heads =
+        ["run", "model", "mode", "phase", "done", "test accuracy", "test loss", "steps", "steps/s", "wire"];
+    let rows = runs.iter().map(|run| {
+        let last = run.evaluations.last().copied().unwrap_or_default();
+        [
+            Cell::link(&address(run), &run.name),
+            Cell::text(&run.model),
+            Cell::dotted(&mode_colour(run), &run.mode),
+            Cell::text(&run.phase),
+            Cell::number(Unit::Share, run.progress),
+            Cell::number(Unit::Share, last.accuracy),
+            Cell::number(Unit::Loss, last.loss),
+            Cell::count(Some(run.steps)),
+            Cell::number(Unit::Count, run.steps_per_s),
+            Cell::bytes(Some(run.wire_up + run.wire_down)),
+        ]
+    });
+    let note = if more == 0 { String::new() } else { format!("{more} older ones are at /runs/NAME.") };
+    let list = match runs.is_empty() {
+        true => "<p>There is no run here yet. <code>windlass train</code> begins one.</p>".to_owned(),
+        false => table("Runs", heads, rows, &note),
+    };
+    [vec![Section::new("runs", list)], charts(runs, &[], view)].concat()
+}
+
+/// The key figures of a run, and what is wrong with it.
+pub(super) fn state(run: &LiveRun) -> String {
+    let last = run.evaluations.last().copied().unwrap_or_default();
+    let wasted = run.examples_wasted as f64 / (run.examples + run.examples_wasted) as f64;
+    let mut tiles = vec![
+        ("phase", run.phase.clone()),
+        ("time left", number(Unit::Duration, run.left_s)),
+        match (last.accuracy, last.loss) {
+            (None, Some(loss)) => ("test loss", number(Unit::Loss, Some(loss))),
+            (accuracy, _) => ("test accuracy", number(Unit::Share, accuracy)),
+        },
+        ("steps", grouped(run.steps)),
+        ("steps/s", number(Unit::Count, run.steps_per_s)),
+        ("examples", grouped(run.examples)),
+        ("wasted work", number(Unit::Share, Some(wasted))),
+        ("wire up", number(Unit::Bytes, Some(run.wire_up as f64))),
+        ("wire down", number(Unit::Bytes, Some(run.wire_down as f64))),
+    ];
+    tiles.extend(run.metrics.iter().map(|(name, value)| (name.as_str(), number(Unit::Loss, Some(*value)))));
+    let tile = |(name, value): &(&str, String)| {
+        format!("<div><b>{}</b><span>{}</span></div>", escape(value), escape(name))
+    };
+    let (model, mode, tiles) =
+        (escape(&run.model), escape(&run.mode), String::from_iter(tiles.iter().map(tile)));
+    let mut html = format!(
+        "<p class=\"dot {}\">{model}, {mode}</p><div class=\"tiles\">{tiles}</div>",
+        mode_colour(run)
+    );
+    if let Some(share) = run.progress {
+        html += &format!("<progress value=\"{share:.4}\" max=\"1\" aria-label=\"done\"></progress>");
+    }
+    for sentence in [&run.error, &run.waiting].into_iter().chain(&run.advice).filter(|s| !s.is_empty()) {
+        html += &format!("<p class=\"warning\">{}</p>", escape(sentence));
+    }
+    html
+}
+
+/// The links to the pages of a run.
+pub(super) fn tabs(run: &LiveRun, current: Tab) -> String {
+    let link = |(tab, path, title)| {
+        let current = if tab == current { " aria-current=\"page\"" } else { "" };
+        format!("<a href=\"{}{path}\"{current}>{title}</a>", address(run))
+    };
+    let tabs = Tab::ALL.into_iter().filter(|(tab, ..)| *tab != Tab::Rounds || run.is_federated);
+    format!("<nav>{}</nav>", tabs.map(link).collect::<String>())
+}

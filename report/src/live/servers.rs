@@ -1,0 +1,97 @@
+//! Draws the page of a run's servers.
+
+use std::collections::BTreeMap;
+
+use super::data::{LiveRun, LiveSlice};
+use super::markup::{Cell, Section, colour, filled, legend, table};
+use crate::figures::{Unit, grouped, short};
+use crate::html::axis::{Axis, Scale};
+use crate::html::canvas::{Anchor, Canvas, Drawing, Figure, axis_below, cell, text};
+use crate::html::cut;
+use crate::html::key::COLOURS;
+
+/// Most variables that are drawn: the largest.
+const DRAWN_MAX: usize = 16;
+
+/// The slices of a variable, each with its shard.
+type Variable<'a> = Vec<(u32, &'a LiveSlice)>;
+
+pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
+    let mut variables = BTreeMap::<u32, Variable<'_>>::new();
+    for shard in &run.shards {
+        shard
+            .slices
+            .iter()
+            .for_each(|slice| variables.entry(slice.variable).or_default().push((shard.shard, slice)));
+    }
+    let variables = Vec::from_iter(variables.into_values());
+    vec![
+        Section::new("shards", shards(run)),
+        Section::new("placement", placement(run, &variables)),
+        Section::new("slices", slices(run, &variables)),
+    ]
+}
+
+fn shards(run: &LiveRun) -> String {
+    let heads =
+        ["shard", "server", "standby", "values", "version", "queue", "held", "parked", "update", "memory"];
+    let rows = run.shards.iter().map(|shard| {
+        [
+            Cell::dotted(&colour(shard.shard), &shard.shard.to_string()),
+            Cell::count(Some(shard.server)),
+            Cell::count(shard.standby),
+            Cell::count(Some(shard.values)),
+            Cell::count(shard.version),
+            Cell::count(shard.queue),
+            Cell::count(shard.held),
+            Cell::count(shard.parked),
+            Cell::number(Unit::Duration, shard.update_s),
+            Cell::bytes(shard.bytes),
+        ]
+    });
+    let note = "Held pushes wait for the rest of their step, and parked pulls for other workers. Update is the mean \
+                time that a shard works for one push.";
+    table("Shards", heads, rows, note)
+}
+
+fn size(variable: &Variable<'_>) -> u64 {
+    variable.iter().map(|(_, slice)| slice.values).sum()
+}
+
+fn slices(run: &LiveRun, variables: &[Variable<'_>]) -> String {
+    let rows = variables.iter().flatten().map(|&(shard, slice)| {
+        let range = format!("{} to {}", grouped(slice.start), grouped(slice.start + slice.values));
+        [Cell::text(&slice.name), Cell::text(&range), Cell::dotted(&colour(shard), &shard.to_string())]
+    });
+    let is_all =
+        variables.iter().map(size).sum::<u64>() == run.shards.iter().map(|shard| shard.values).sum::<u64>();
+    let note = if is_all { "" } else { "These are the first variables. windlass plan --table lists all." };
+    table("Slices", ["variable", "values", "shard"], rows, note)
+}
+
+fn placement(run: &LiveRun, variables: &[Variable<'_>]) -> String {
+    let mut largest = Vec::from_iter(variables);
+    largest.sort_by_key(|variable| std::cmp::Reverse(size(variable)));
+    largest.truncate(DRAWN_MAX);
+    let draw = |canvas: &Canvas| {
+        let (left, bottom) = (canvas.pick(220.0, 130.0), 24.0 * largest.len() as f64 + 4.0);
+        let x = Axis::new(Scale::Linear, 0.0, 100.0, left, canvas.width - 20.0);
+        let mut body = axis_below(&x, 5, short, 0.0, bottom, "% of its values");
+        for (row, variable) in largest.iter().enumerate() {
+            let (y, all) = (24.0 * row as f64 + 4.0, size(variable) as f64);
+            let name = cut(&variable[0].1.name, (0.85 * left / canvas.character) as usize);
+            body += &text(left - 8.0, y + 13.0, Anchor::End, "", &name);
+            for (shard, slice) in *variable {
+                let [from, to] =
+                    [slice.start, slice.start + slice.values].map(|at| x.place(100.0 * at as f64 / all));
+                body += &filled(&colour(*shard), &cell(from, y, to - from, 18.0));
+            }
+        }
+        Drawing { height: bottom + 46.0, body }
+    };
+    let names = Vec::from_iter(
+        run.shards.iter().take(COLOURS).map(|s| (colour(s.shard), format!("shard {}", s.shard))),
+    );
+    let legend = legend(names.iter().map(|(class, name)| (class.as_str(), name.as_str())));
+    Figure::new("Where the variables lie", legend, "The largest come first.".into(), draw).html(None)
+}

@@ -1,0 +1,94 @@
+//! Tests the pages on runs that are made up.
+
+use super::*;
+
+fn html(run: &LiveRun, tab: Tab, view: &View, id: &str) -> String {
+    sections(run, tab, view).into_iter().find(|section| section.id == id).unwrap().html
+}
+
+fn worker(worker: u32, wait_s: f64) -> LiveWorker {
+    LiveWorker {
+        worker,
+        state: "active".into(),
+        times: Breakdown { pushes: 1, compute_s: 1.0, wait_s, ..Breakdown::default() },
+        spans: vec![LiveSpan { activity: "compute".into(), seconds: 1.0, ..LiveSpan::default() }],
+        ..LiveWorker::default()
+    }
+}
+
+fn curve() -> Vec<LivePoint> {
+    let point = |i: u32| {
+        let position =
+            Position { at_s: i.into(), examples: 64 * u64::from(i), wire_bytes: Some(u64::from(i) * 1000) };
+        LivePoint { position, loss: Some(f64::from(10 - i)), ..LivePoint::default() }
+    };
+    (0..10).map(point).collect()
+}
+
+#[test]
+fn what_users_have_named_is_text() {
+    let text = || "<script>alert(\"x\")</script>\n'".to_owned();
+    let slices = vec![LiveSlice { name: text(), values: 1, ..LiveSlice::default() }];
+    let run = LiveRun {
+        name: text(),
+        model: text(),
+        error: text(),
+        metrics: vec![(text(), 1.0)],
+        curve: curve(),
+        marks: vec![Mark { what: text(), ..Mark::default() }],
+        workers: vec![LiveWorker { waits: text(), ..worker(0, 0.0) }],
+        shards: vec![LiveShard { slices, ..LiveShard::default() }],
+        rounds: vec![LiveRound { cohort: vec![CohortMember::default()], ..LiveRound::default() }],
+        clients: vec![LiveClient { name: text(), class_counts: vec![1], ..LiveClient::default() }],
+        classes: vec![text()],
+        models: vec![KeptModel { file: text(), ..KeptModel::default() }],
+        ..LiveRun::default()
+    };
+    let view = View::default();
+    let pages = Tab::ALL.map(|(tab, ..)| sections(&run, tab, &view));
+    for sections in pages.into_iter().chain([overview(&[&run], 0, &view)]) {
+        let page = page(&run.name, &sections);
+        assert_eq!(page.matches("<script").count(), 1, "{page}");
+        assert!(page.contains("&lt;script&gt;") && !page.contains("\"x"), "{page}");
+    }
+}
+
+#[test]
+fn a_page_has_the_same_sections_before_anything_is_known() {
+    let run = LiveRun { curve: curve(), workers: vec![worker(0, 0.0)], ..LiveRun::default() };
+    for (tab, ..) in Tab::ALL {
+        let ids = |run| Vec::from_iter(sections(run, tab, &View::default()).iter().map(|section| section.id));
+        let empty = LiveRun::default();
+        assert_eq!(ids(&empty), ids(&run));
+    }
+}
+
+#[test]
+fn a_view_has_its_axis_and_its_range() {
+    let run = LiveRun { curve: curve(), ..LiveRun::default() };
+    let loss = |over, from| html(&run, Tab::Run, &View { over, from, to: None }, "loss");
+    assert!(loss(Over::Examples, None).contains("7 at 192"));
+    let closer = loss(Over::Bytes, Some(3500.0));
+    assert!(closer.contains("6 at 4 kB") && !closer.contains("7 at 3 kB"));
+    assert!(loss(Over::Time, Some(50.0)).contains("nothing lies in this range"));
+}
+
+#[test]
+fn who_holds_the_others_up_comes_first() {
+    let workers =
+        vec![worker(0, 3.0), worker(1, 0.0), LiveWorker { holds_up: 2, ..worker(2, 5.0) }, worker(3, 1.0)];
+    let timeline =
+        html(&LiveRun { workers, ..LiveRun::default() }, Tab::Workers, &View::default(), "timeline");
+    assert!([2, 1, 3, 0].map(|n| timeline.find(&format!(">worker {n}<")).unwrap()).is_sorted());
+}
+
+#[test]
+fn rounds_have_their_median_and_95th_percentile() {
+    let round =
+        |i: u32| LiveRound { round: i.into(), seconds: Some(f64::from(40 - i)), ..LiveRound::default() };
+    let run = LiveRun { rounds: (0..40).map(round).collect(), ..LiveRun::default() };
+    assert!(
+        html(&run, Tab::Rounds, &View::default(), "round-times")
+            .contains("median 20.0 s, 95th percentile 38.0 s")
+    );
+}

@@ -1,0 +1,111 @@
+//! Describes what a reader has chosen to see.
+
+use super::data::Position;
+use crate::figures::{byte_tick, count_tick};
+
+/// A page of a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tab {
+    /// Progress and curves.
+    Run,
+    /// The graph of its processes.
+    Network,
+    /// The timeline, and a row for each worker.
+    Workers,
+    /// Shards and their slices.
+    Servers,
+    /// Federated rounds and clients.
+    Rounds,
+}
+
+impl Tab {
+    /// Each page, with the last part of its address and its title.
+    pub const ALL: [(Self, &str, &str); 5] = [
+        (Self::Run, "", "Run"),
+        (Self::Network, "/network", "Network"),
+        (Self::Workers, "/workers", "Workers"),
+        (Self::Servers, "/servers", "Servers"),
+        (Self::Rounds, "/rounds", "Rounds"),
+    ];
+}
+
+/// What curves are drawn against.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Over {
+    /// Seconds.
+    #[default]
+    Time,
+    /// Examples applied.
+    Examples,
+    /// Bytes on the wire.
+    Bytes,
+}
+
+impl Over {
+    const ALL: [(Self, &str); 3] =
+        [(Self::Time, "time"), (Self::Examples, "examples"), (Self::Bytes, "bytes")];
+
+    pub(super) fn of(self, position: Position) -> Option<f64> {
+        match self {
+            Self::Time => Some(position.at_s),
+            Self::Examples => Some(position.examples as f64),
+            Self::Bytes => position.wire_bytes.map(|bytes| bytes as f64),
+        }
+    }
+
+    /// The name of the axis, and how its numbers are written.
+    pub(super) fn axis(self) -> (&'static str, fn(f64) -> String) {
+        match self {
+            Self::Time => ("time, s", count_tick),
+            Self::Examples => ("examples", count_tick),
+            Self::Bytes => ("bytes on the wire", byte_tick),
+        }
+    }
+}
+
+/// What a reader wants to see of the curves.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct View {
+    /// What they are drawn against.
+    pub over: Over,
+    /// Where they begin, if not at 0.
+    pub from: Option<f64>,
+    /// Where they end, if not at the newest.
+    pub to: Option<f64>,
+}
+
+impl View {
+    /// The view that the fields of its form ask for. A field that makes no sense is left out.
+    pub fn of_fields<'a>(field: impl Fn(&str) -> Option<&'a str>) -> Self {
+        let number = |name| field(name)?.parse().ok().filter(|number: &f64| number.is_finite());
+        let over = Over::ALL.into_iter().find(|(_, word)| field("over") == Some(word));
+        Self { over: over.unwrap_or_default().0, from: number("from"), to: number("to") }
+    }
+
+    pub(super) fn has(&self, x: f64) -> bool {
+        self.from.is_none_or(|from| from <= x) && self.to.is_none_or(|to| x <= to)
+    }
+
+    /// The form by which it is chosen. It never changes by itself, so that nobody is interrupted.
+    pub(super) fn form(&self) -> String {
+        let choices = Over::ALL.map(|(over, word)| match over == self.over {
+            true => format!(
+                "<a href=\"?over={word}\" aria-current=\"true\">{word}</a>\
+                 <input type=\"hidden\" name=\"over\" value=\"{word}\">"
+            ),
+            false => format!("<a href=\"?over={word}\">{word}</a>"),
+        });
+        let fields = [("from", self.from), ("to", self.to)].map(|(name, value)| {
+            let value = value.map_or(String::new(), |value| value.to_string());
+            format!(
+                "<label>{name} <input name=\"{name}\" type=\"number\" step=\"any\" value=\"{value}\"></label>"
+            )
+        });
+        format!(
+            "<form><span>Against {}</span>{}<button>Show</button>\
+             <span class=\"note\">Drag over a curve to look closer; Escape shows all.</span></form>",
+            choices.join(" "),
+            fields.concat()
+        )
+    }
+}

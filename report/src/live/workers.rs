@@ -1,0 +1,135 @@
+//! Draws the page of a run's workers.
+
+use super::breakdown::{Columns, Part};
+use super::data::{LiveRun, LiveSpan, LiveWorker};
+use super::markup::{
+    Cell, Readout, Section, address, colour, filled, legend, note, plot_area, readable, table,
+};
+use crate::figures::{Unit, counted, short, single, time_unit};
+use crate::html::axis::{Axis, Scale};
+use crate::html::canvas::{Anchor, Canvas, Drawing, Figure, axis_below, cell, text};
+
+/// Most workers in the timeline.
+const ROWS_MAX: usize = 16;
+
+const ACTIVITIES: [Part; 5] = [
+    ("pull", "pull", |times| times.pull_s),
+    ("compute", "compute", |times| times.compute_s),
+    ("encode", "encode", |times| times.encode_s),
+    ("push", "push", |times| times.push_s),
+    ("wait", "wait", |times| times.wait_s),
+];
+
+pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
+    let caption = "Wait is the time that a shard held the request: for its update, and for other workers.";
+    let mean =
+        Columns { title: "The mean step", x: "worker", caption, parts: &ACTIVITIES, is_per_push: true };
+    vec![
+        Section::new("timeline", timeline(run)),
+        Section::new(
+            "steps",
+            mean.html(run.workers.iter().map(|worker| (worker.worker.into(), worker.times))),
+        ),
+        Section::new("workers", rows(run)),
+    ]
+}
+
+/// The workers, first those that hold the others up: who is waited for now, who is lost, who waits least.
+pub(super) fn stragglers_first(run: &LiveRun) -> Vec<&LiveWorker> {
+    let mut workers = Vec::from_iter(&run.workers);
+    workers.sort_by_key(|worker| {
+        // In steps of 5 %, so that workers that are alike keep their order.
+        let waits = (20.0 * worker.times.wait_s / worker.times.total_s()) as u32;
+        (std::cmp::Reverse(worker.holds_up), health(worker) != "bad", worker.times.pushes == 0, waits)
+    });
+    workers
+}
+
+/// The class with the colour of a worker's state.
+pub(super) fn health(worker: &LiveWorker) -> &'static str {
+    match worker.state.as_str() {
+        "active" if worker.waits.is_empty() => "good",
+        "active" => "waits",
+        "silent" | "dead" => "bad",
+        _ => "away",
+    }
+}
+
+/// Whom a worker waits for and holds up; empty if nobody.
+pub(super) fn remark(worker: &LiveWorker) -> String {
+    let waits = (!worker.waits.is_empty()).then(|| format!("waits for {}", worker.waits));
+    let holds =
+        (worker.holds_up > 0).then(|| format!("holds up {}", counted(worker.holds_up.into(), "worker")));
+    Vec::from_iter(waits.into_iter().chain(holds)).join("; ")
+}
+
+fn rows(run: &LiveRun) -> String {
+    let heads =
+        ["worker", "state", "clock", "staleness", "steps/s", "sent", "received", "idle", "clients", "now"];
+    let rows = run.workers.iter().map(|worker| {
+        [
+            Cell::dotted(&colour(worker.worker), &worker.worker.to_string()),
+            Cell::dotted(health(worker), &worker.state),
+            Cell::count(worker.clock),
+            Cell::number(Unit::Plain, worker.staleness),
+            Cell::number(Unit::Count, worker.steps_per_s),
+            Cell::bytes(worker.bytes_up),
+            Cell::bytes(worker.bytes_down),
+            Cell::number(Unit::Share, worker.idle_share),
+            Cell::count(worker.clients),
+            Cell::text(&remark(worker)),
+        ]
+    });
+    table("Workers", heads, rows, "The clock counts settled steps. Idle is all time without computing.")
+}
+
+fn timeline(run: &LiveRun) -> String {
+    let mut workers = stragglers_first(run);
+    workers.retain(|worker| !worker.spans.is_empty() || worker.holds_up > 0);
+    workers.truncate(ROWS_MAX);
+    let end = |span: &LiveSpan| span.at_s + span.seconds;
+    let Some(seconds) = workers.iter().flat_map(|worker| &worker.spans).map(end).reduce(f64::max) else {
+        return note("No worker has reported a timeline.");
+    };
+    let (unit_s, unit) = time_unit(seconds);
+    let name = |worker: &LiveWorker| format!("worker {}", worker.worker);
+    let draw = |canvas: &Canvas| {
+        let (left, top, pitch) = (98.0, 8.0, (204.0 / workers.len() as f64).clamp(18.0, 44.0));
+        let bottom = top + pitch * workers.len() as f64;
+        let x = Axis::new(Scale::Linear, 0.0, seconds / unit_s, left, canvas.width - 20.0);
+        let mut body = axis_below(&x, canvas.pick(7, 4), short, top, bottom, &format!("time,{unit}"));
+        for (row, worker) in workers.iter().enumerate() {
+            let middle = top + pitch * (row as f64 + 0.5);
+            body += &filled(&colour(worker.worker), &cell(0.0, middle - 4.0, 8.0, 8.0));
+            body += &text(13.0, middle + 4.0, Anchor::Start, "", &name(worker));
+            let bar = |span: &LiveSpan| {
+                let (from, to) = (x.place(span.at_s / unit_s), x.place(end(span) / unit_s));
+                cell(from, middle - pitch * 0.35, to - from, pitch * 0.7)
+            };
+            for (class, ..) in ACTIVITIES {
+                let spans = worker.spans.iter().filter(|span| span.activity == class);
+                body += &filled(class, &spans.map(bar).collect::<String>());
+            }
+        }
+        Drawing { height: bottom + 46.0, body: body + &plot_area(&x, top, bottom) }
+    };
+    let said = |span: &LiveSpan| {
+        let (activity, took, step) = (&span.activity, single(Unit::Duration, span.seconds), span.step);
+        ((span.at_s / unit_s) as f32, format!("{activity} {took}, step {step}"))
+    };
+    let readout =
+        |worker: &&LiveWorker| Readout { name: name(worker), texts: worker.spans.iter().map(said).collect() };
+    let caption = format!(
+        "The last steps of {} of {} workers. Who holds the others up comes first.",
+        workers.len(),
+        run.workers.len()
+    );
+    let figure =
+        Figure::new("Timeline", legend(ACTIVITIES.map(|(class, name, _)| (class, name))), caption, draw);
+    format!(
+        "{}<p class=\"note\"><a href=\"{}/trace.json\" download>The trace</a> has all workers, shards and standbys, and \
+         opens in Perfetto.</p>",
+        readable(&figure, &workers.iter().map(readout).collect::<Vec<_>>()),
+        address(run)
+    )
+}
