@@ -15,7 +15,7 @@ say() { printf '\n== %s (%s s)\n' "$*" "$SECONDS"; }
 
 install() {
     if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; then
-        apt-get update -q && apt-get install -q -y "$@"
+        apt-get update -q && apt-get install -q -y --no-install-recommends "$@"
     else
         echo "error: please install: $*" >&2
         exit 6
@@ -51,9 +51,16 @@ optimised=("${release[@]}" "${shells[@]}" -p windlass-process-tests -p windlass-
 # Without link-time optimisation it takes a fifth of the time to build.
 export CARGO_PROFILE_RELEASE_LTO=off
 
+# Else each of some hundred Python processes would compile its libraries anew.
+unset PYTHONDONTWRITEBYTECODE
+
 # What test programs say until they are done.
 said="$(mktemp -d "${TMPDIR:-/tmp}/windlass-test.XXXXXX")"
-trap 'rm -rf "$said"' EXIT
+clean_up() {
+    for job in $(jobs -p); do kill -- "-$job" 2>/dev/null || true; done
+    rm -rf "$said"
+}
+trap clean_up EXIT
 trap 'exit 130' INT TERM HUP
 
 # Runs these test programs three at a time, since most of what they do is wait, and prints what each says in one piece.
@@ -80,14 +87,42 @@ for file in tests/process/tests/*.rs; do
     [[ " ${together[*]} ${alone[*]} " == *" $name "* ]] || together+=("$name")
 done
 
-# It comes over the network while the processor is busy with Rust.
-if command -v python3 >/dev/null; then
-    tests/python/test.sh --install >"$said/python" 2>&1 &
-    python=$!
-fi
+# Runs a function in the background, in a process group that ends with this script. `await` prints what it has said.
+declare -A job_of
+background() {
+    set -m
+    "$1" </dev/null >"$said/$1" 2>&1 &
+    set +m
+    job_of[$1]=$!
+}
+await() {
+    wait "${job_of[$1]}" && code=0 || code=$?
+    cat "$said/$1"
+    return "$code"
+}
 
+# They come over the network while the processor is busy with Rust.
+packages() {
+    command -v python3 >/dev/null || return 0
+    tests/python/test.sh --install
+    [ "$(id -u)" = 0 ] || return 0
+    tests/clusters/test.sh --install
+    command -v chromium >/dev/null || install chromium
+}
+
+# It takes the processor time that tests with real processes leave while they wait.
+simulation() {
+    renice 19 "$BASHPID" >/dev/null
+    cargo test --profile simulation --locked -p windlass-common -p windlass-checkpoint -p windlass-ps-core \
+        -p windlass-worker-core -p windlass-report -p windlass-tests
+    "${CARGO_TARGET_DIR:-target}/simulation/hunt" --seeds "$seeds"
+}
+
+mkdir -p "${CARGO_TARGET_DIR:-target}"
+background packages
 say "formatting"
 cargo fmt --all --check
+background simulation
 say "programs, examples and the module for Python, optimised"
 cargo build "${optimised[@]}" --lib --bins --examples
 say "lints"
@@ -95,23 +130,19 @@ say "lints"
 cargo clippy --release --locked --workspace --all-targets -- -D warnings
 say "documentation"
 RUSTDOCFLAGS="-D warnings" cargo doc --release --locked --workspace --no-deps
-say "cores, simulated cluster and mutations, with every assertion"
-cargo test --profile simulation --locked -p windlass-common -p windlass-checkpoint -p windlass-ps-core -p windlass-worker-core \
-    -p windlass-report -p windlass-tests
-say "simulated clusters with faults: seeds $seeds"
-"${CARGO_TARGET_DIR:-target}/simulation/hunt" --seeds "$seeds"
 say "transport, servers, workers and command line"
 cargo test "${optimised[@]}" --lib --bins
 cargo test "${release[@]}" "${shells[@]}" --test '*'
 cargo test "${optimised[@]}" --doc
 say "real processes, three tests at a time"
 side_by_side "${together[@]}"
-say "real processes whose waiting is measured"
-cargo test "${optimised[@]}" "${alone[@]/#/--test=}"
+say "packages for Python, Slurm and the browser"
+await packages
 if command -v python3 >/dev/null; then
-    say "Python: scripts, and models in other libraries"
-    wait "$python" || { cat "$said/python"; exit 6; }
+    say "Python: scripts, models in other libraries, and the dashboard"
     tests/python/test.sh "$@"
+    command -v micromamba >/dev/null || skipped+=("PyTorch, Keras, JAX and the dashboard, which need micromamba")
+    command -v chromium >/dev/null || skipped+=("the dashboard, which needs chromium")
 else
     skipped+=("scripts and models in Python, which need python3")
 fi
@@ -121,6 +152,10 @@ if [ "$(id -u)" = 0 ] && command -v python3 >/dev/null; then
 else
     skipped+=("examples for clusters, which need root and python3")
 fi
+say "cores, mutations, and simulated clusters with faults: seeds $seeds"
+await simulation
+say "real processes whose waiting is measured"
+cargo test "${optimised[@]}" "${alone[@]/#/--test=}"
 if "$all" && command -v python3 >/dev/null; then
     say "checkpoints on S3"
     scripts/test-s3.sh

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Tries the examples for clusters with the programs in target/release:  tests/clusters/test.sh
-# With --all it also tries what takes minutes. It installs Debian's packages where it may, and Python's under target/.
+# With --all it also tries what takes minutes. It installs Debian's packages where it may, and Python's under target/;
+# with --install it does no more.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
@@ -20,6 +21,7 @@ export PATH="$target/release:$target/clusters/bin:$PATH"
 install() { "$target/clusters/bin/pip" install --quiet --no-compile --disable-pip-version-check "$@"; }
 [ -d "$target/clusters" ] || python3 -m venv "$target/clusters"
 install --requirement tests/clusters/requirements.txt
+[ "${1:-}" != --install ] || exit 0
 ruff check examples python tests
 ruff format --check examples python tests
 

@@ -17,8 +17,9 @@ use copy::Copy;
 
 /// Seeds of the hunt.
 const SEEDS: &str = "0..8000";
-/// The hunt takes some seconds; one that takes this long has a run that does not end.
-const HUNT_WITHIN: Duration = Duration::from_secs(120);
+/// The hunt takes some seconds, and minutes where other tests go first. One that takes this long has a run that
+/// does not end.
+const HUNT_WITHIN: Duration = Duration::from_secs(900);
 /// These the hunt has to notice by itself.
 const BY_THE_HUNT: [&str; 29] = [
     // The duplicate check.
