@@ -7,20 +7,18 @@ use super::view::View;
 use crate::figures::{Unit, short};
 use crate::html::heat;
 
-/// Most clients in the table.
-const ROWS_MAX: usize = 100;
-
-pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
+pub(super) fn sections(run: &LiveRun, view: &View) -> Vec<Section> {
     let counts = Vec::from_iter(run.clients.iter().map(|client| client.class_counts.clone()));
-    let classes = heat::partition(&counts, &shown(run, counts.len()));
+    let classes = heat::partition(&counts, &shown(run));
     vec![
         Section::new("classes", classes.map_or_else(String::new, |figure| figure.html(None))),
         Section::new("client-accuracy", accuracies(run)),
-        Section::new("clients", rows(run)),
+        Section::new("clients", rows(run, view)),
     ]
 }
 
-fn shown(run: &LiveRun, count: usize) -> String {
+fn shown(run: &LiveRun) -> String {
+    let count = run.clients.len();
     match run.client_count as usize {
         all if all <= count => format!("all {all} clients"),
         all => format!("the first {count} of {all} clients"),
@@ -40,21 +38,22 @@ fn accuracies(run: &LiveRun) -> String {
         x: ("% of clients, the worst first", short),
         y: "%",
         has_zero: false,
-        caption: &format!("The result on the held-out examples of {}.", shown(run, run.clients.len())),
+        caption: &format!("The result on the held-out examples of {}.", shown(run)),
         marks: &[],
         view: &View::default(),
     };
     chart.html(vec![Line { name: "accuracy".into(), colour: mode_colour(run), points: points.collect() }])
 }
 
-fn rows(run: &LiveRun) -> String {
+fn rows(run: &LiveRun, view: &View) -> String {
+    let (clients, pages) = view.page_of(&run.clients);
     let largest_classes = |client: &LiveClient| {
         let mut classes =
             Vec::from_iter(client.class_counts.iter().zip(&run.classes).filter(|(count, _)| **count > 0));
         classes.sort_by_key(|(count, _)| std::cmp::Reverse(**count));
         Vec::from_iter(classes.iter().take(3).map(|(count, name)| format!("{name} ({count})"))).join(", ")
     };
-    let rows = run.clients.iter().take(ROWS_MAX).map(|client| {
+    let rows = clients.iter().map(|client| {
         [
             Cell::text(&client.name),
             Cell::count(client.class_counts.iter().copied().reduce(u64::saturating_add)),
@@ -68,5 +67,5 @@ fn rows(run: &LiveRun) -> String {
     });
     let heads =
         ["client", "examples", "used", "late", "dropped out", "last loss", "accuracy", "largest classes"];
-    table("Clients", heads, rows, &format!("These are {}.", shown(run, ROWS_MAX)))
+    table("Clients", heads, rows, &format!("The table has {}.", shown(run))) + &pages
 }

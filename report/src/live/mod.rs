@@ -34,10 +34,10 @@ pub fn sections(run: &LiveRun, tab: Tab, view: &View) -> Vec<Section> {
         vec![Section::new("state", runs::state(run)), Section::new("tabs", runs::tabs(run, tab))];
     sections.extend(match tab {
         Tab::Run => curves::sections(run, view),
-        Tab::Network => network::sections(run),
-        Tab::Workers => workers::sections(run),
+        Tab::Network => network::sections(run, view),
+        Tab::Workers => workers::sections(run, view),
         Tab::Servers => servers::sections(run),
-        Tab::Rounds => [rounds::sections(run), clients::sections(run)].concat(),
+        Tab::Rounds => [rounds::sections(run), clients::sections(run, view)].concat(),
     });
     sections
 }

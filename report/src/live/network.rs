@@ -2,6 +2,7 @@
 
 use super::data::{LiveRun, LiveShard, LiveWorker};
 use super::markup::{Cell, Section, colour, filled, legend, number, table};
+use super::view::View;
 use super::workers::{health, remark, stragglers_first};
 use crate::figures::{Unit, count_tick};
 use crate::html::canvas::{Anchor, Canvas, Drawing, Figure, cell, line, rectangle, text};
@@ -26,7 +27,7 @@ struct Node {
     state: String,
 }
 
-pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
+pub(super) fn sections(run: &LiveRun, view: &View) -> Vec<Section> {
     let mut workers = stragglers_first(run);
     let drawn = workers.len().min(NODES_MAX);
     workers[..drawn].sort_by_key(|worker| worker.worker);
@@ -39,10 +40,16 @@ pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
     });
     let shards = run.shards.iter().flat_map(|s| [Some(shard(run, s)), standby(run, s)]).flatten();
     let nodes = [coordinator(run)].into_iter().chain(shards).chain(workers.iter().map(|w| worker(w)));
-    let rows = nodes.map(|n| [Cell::dotted(n.health, &n.name), Cell::text(&n.detail), Cell::words(&n.state)]);
+    let nodes = Vec::from_iter(nodes);
+    let (nodes, pages) = view.page_of(&nodes);
+    let rows =
+        nodes.iter().map(|n| [Cell::dotted(n.health, &n.name), Cell::text(&n.detail), Cell::words(&n.state)]);
     vec![
         Section::new("network", graph.html(None)),
-        Section::new("nodes", table("Who waits for whom", ["node", "place or traffic", "state"], rows, "")),
+        Section::new(
+            "nodes",
+            table("Who waits for whom", ["node", "place or traffic", "state"], rows, "") + &pages,
+        ),
     ]
 }
 

@@ -66,7 +66,7 @@ fn a_page_has_the_same_sections_before_anything_is_known() {
 #[test]
 fn a_view_has_its_axis_and_its_range() {
     let run = LiveRun { curve: curve(), ..LiveRun::default() };
-    let loss = |over, from| html(&run, Tab::Run, &View { over, from, to: None }, "loss");
+    let loss = |over, from| html(&run, Tab::Run, &View { over, from, ..View::default() }, "loss");
     assert!(loss(Over::Examples, None).contains("7 at 192"));
     let closer = loss(Over::Bytes, Some(3500.0));
     assert!(closer.contains("6 at 4 kB") && !closer.contains("7 at 3 kB"));
@@ -91,4 +91,12 @@ fn rounds_have_their_median_and_95th_percentile() {
         html(&run, Tab::Rounds, &View::default(), "round-times")
             .contains("median 20.0 s, 95th percentile 38.0 s")
     );
+}
+
+#[test]
+fn each_worker_is_on_one_page_of_the_table() {
+    let run = LiveRun { workers: (0..120).map(|n| worker(n, 0.0)).collect(), ..LiveRun::default() };
+    let page = |page| html(&run, Tab::Workers, &View { page, ..View::default() }, "workers");
+    assert_eq!([0, 1, 2, 99].map(|n| page(n).matches(">active<").count()), [50, 50, 20, 20]);
+    assert!(page(0).contains("?page=2") && page(2).contains(">119<"));
 }

@@ -3,6 +3,9 @@
 use super::data::Position;
 use crate::figures::{byte_tick, count_tick};
 
+/// Rows on a page of a long table. A browser takes 55 ms for each change of 200.
+const PAGE_ROWS: usize = 50;
+
 /// A page of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tab {
@@ -63,7 +66,7 @@ impl Over {
     }
 }
 
-/// What a reader wants to see of the curves.
+/// What a reader wants to see of curves and long tables.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct View {
     /// What they are drawn against.
@@ -72,6 +75,8 @@ pub struct View {
     pub from: Option<f64>,
     /// Where they end, if not at the newest.
     pub to: Option<f64>,
+    /// The page of a long table, from 0.
+    pub page: usize,
 }
 
 impl View {
@@ -79,11 +84,27 @@ impl View {
     pub fn of_fields<'a>(field: impl Fn(&str) -> Option<&'a str>) -> Self {
         let number = |name| field(name)?.parse().ok().filter(|number: &f64| number.is_finite());
         let over = Over::ALL.into_iter().find(|(_, word)| field("over") == Some(word));
-        Self { over: over.unwrap_or_default().0, from: number("from"), to: number("to") }
+        let page = field("page").and_then(|page| page.parse().ok()).unwrap_or(0);
+        Self { page, over: over.unwrap_or_default().0, from: number("from"), to: number("to") }
     }
 
     pub(super) fn has(&self, x: f64) -> bool {
         self.from.is_none_or(|from| from <= x) && self.to.is_none_or(|to| x <= to)
+    }
+
+    /// The rows of a long table that are in view, and the links to its pages.
+    pub(super) fn page_of<'a, T>(&self, rows: &'a [T]) -> (&'a [T], String) {
+        let pages = Vec::from_iter(rows.chunks(PAGE_ROWS));
+        if pages.len() <= 1 {
+            return (rows, String::new());
+        }
+        let shown = self.page.min(pages.len() - 1);
+        let link = |page: usize| {
+            let current = if page == shown { " aria-current=\"true\"" } else { "" };
+            format!("<a href=\"?page={page}#pages\"{current}>{}</a>", page * PAGE_ROWS)
+        };
+        let links: String = (0..pages.len()).map(link).collect();
+        (pages[shown], format!("<p id=\"pages\" class=\"note pages\">From row {links}</p>"))
     }
 
     /// The form by which it is chosen. It never changes by itself, so that nobody is interrupted.

@@ -5,6 +5,7 @@ use super::data::{LiveRun, LiveSpan, LiveWorker};
 use super::markup::{
     Cell, Readout, Section, address, colour, filled, legend, note, plot_area, readable, table,
 };
+use super::view::View;
 use crate::figures::{Unit, counted, short, single, time_unit};
 use crate::html::axis::{Axis, Scale};
 use crate::html::canvas::{Anchor, Canvas, Drawing, Figure, axis_below, cell, text};
@@ -20,7 +21,7 @@ const ACTIVITIES: [Part; 5] = [
     ("wait", "wait", |times| times.wait_s),
 ];
 
-pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
+pub(super) fn sections(run: &LiveRun, view: &View) -> Vec<Section> {
     let caption = "Wait is the time that a shard held the request: for its update, and for other workers.";
     let mean =
         Columns { title: "The mean step", x: "worker", caption, parts: &ACTIVITIES, is_per_push: true };
@@ -30,7 +31,7 @@ pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
             "steps",
             mean.html(run.workers.iter().map(|worker| (worker.worker.into(), worker.times))),
         ),
-        Section::new("workers", rows(run)),
+        Section::new("workers", rows(run, view)),
     ]
 }
 
@@ -63,10 +64,11 @@ pub(super) fn remark(worker: &LiveWorker) -> String {
     Vec::from_iter(waits.into_iter().chain(holds)).join("; ")
 }
 
-fn rows(run: &LiveRun) -> String {
+fn rows(run: &LiveRun, view: &View) -> String {
+    let (workers, pages) = view.page_of(&run.workers);
     let heads =
         ["worker", "state", "clock", "staleness", "steps/s", "sent", "received", "idle", "clients", "now"];
-    let rows = run.workers.iter().map(|worker| {
+    let rows = workers.iter().map(|worker| {
         [
             Cell::dotted(&colour(worker.worker), &worker.worker.to_string()),
             Cell::dotted(health(worker), &worker.state),
@@ -81,6 +83,7 @@ fn rows(run: &LiveRun) -> String {
         ]
     });
     table("Workers", heads, rows, "The clock counts settled steps. Idle is all time without computing.")
+        + &pages
 }
 
 fn timeline(run: &LiveRun) -> String {

@@ -85,7 +85,7 @@ fn index_bytes(chosen: usize) -> usize {
     chosen.min(MASK_BYTES)
 }
 
-fn block_bytes(chosen: usize) -> usize {
+pub(super) fn block_bytes(chosen: usize) -> usize {
     index_bytes(chosen) + size_of::<f32>() * chosen
 }
 

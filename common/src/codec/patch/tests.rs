@@ -4,6 +4,7 @@ use proptest::prelude::*;
 
 use super::super::conformance::{bits, numbers};
 use super::super::kind::Share;
+use super::sparse::block_bytes;
 use super::*;
 
 fn patch(millionths: u32) -> Patch {
