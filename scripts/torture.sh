@@ -2,6 +2,9 @@
 # Trains over bad networks, and with workers that are killed and stopped, by many seeded schedules, and says which failed:
 # scripts/torture.sh [COUNT|FIRST..END] [relay|kills|virtual ...]; 50 schedules of each kind without arguments, which takes
 # under an hour on two cores. Exit codes: 0 all passed, 1 some failed, 2 usage, 130 Ctrl-C.
+#
+# kills ends and stops workers. relay loses, doubles, delays and cuts off packets, and virtual does so in virtual time, where
+# alone a seed repeats exactly. Each push must count once or be void, and sync and fedavg must end in undisturbed bytes.
 set -euo pipefail
 
 usage() { echo "error: $1; usage: scripts/torture.sh [COUNT|FIRST..END] [relay|kills|virtual ...]" >&2; exit 2; }

@@ -20,7 +20,8 @@ EXAMPLES = 1000
 
 def lines(run: str) -> dict[str, str]:
     """The blocks of Python in the manual, by the library that they are for."""
-    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "docs/formats.md").read_text(), re.DOTALL)
+    section = (ROOT / "docs/python.md").read_text().split("## Loading a built-in model")[1]
+    blocks = re.findall(r"```python\n(.*?)```", section, re.DOTALL)
     library = {"import json": "numpy", "import torc": "torch", "import kera": "keras"}
     return {library[block[:11]]: block.replace("runs/mine", run) for block in blocks}
 
