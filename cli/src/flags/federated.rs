@@ -56,9 +56,9 @@ pub(crate) struct FederatedFlags {
     /// fedavg: who is asked: uniform, by-size, round-robin, or list:0,1,2/3,4,5 (one list per round, repeated)
     #[arg(long, value_name = "RULE", default_value = "uniform")]
     pub(crate) sampler: SamplerFlag,
-    /// fedavg: what a client counts in the mean
-    #[arg(long, value_enum, default_value_t = WeightsName::Examples)]
-    pub(crate) weights: WeightsName,
+    /// fedavg: what a client counts in the mean [default: examples; uniform with --sampler by-size]
+    #[arg(long, value_enum)]
+    pub(crate) weights: Option<WeightsName>,
     /// fedavg: balanced deals each round's clients evenly to the workers, which all have all data; fixed leaves client c
     /// to worker c mod n [default: balanced; fixed with --slow-workers or --partition own]
     #[arg(long, value_enum)]

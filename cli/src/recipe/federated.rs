@@ -107,8 +107,10 @@ fn fedavg(recipe: &RecipeFlags) -> Fedavg {
         deadline_ms: flags.round_deadline.map(|Time(time)| time.as_millis() as u64),
         sampler: flags.sampler.0.clone(),
         weights: match flags.weights {
-            WeightsName::Examples => Weights::Examples,
-            WeightsName::Uniform => Weights::Uniform,
+            // Large clients are asked more often, and would else count twice.
+            None if flags.sampler.0 == Sampler::BySize => Weights::Uniform,
+            None | Some(WeightsName::Examples) => Weights::Examples,
+            Some(WeightsName::Uniform) => Weights::Uniform,
         },
         hosting: match flags.hosting {
             Some(HostingName::Balanced) => Hosting::Balanced,
@@ -150,7 +152,7 @@ fn check(recipe: &RecipeFlags) -> Outcome<()> {
         (flags.quorum.is_some(), "--quorum"),
         (flags.round_deadline.is_some(), "--round-deadline"),
         (flags.sampler.0 != Sampler::Uniform, "--sampler"),
-        (flags.weights != WeightsName::Examples, "--weights"),
+        (flags.weights == Some(WeightsName::Uniform), "--weights"),
         (flags.hosting.is_some(), "--hosting"),
     ];
     for (given, flag) in rounds {

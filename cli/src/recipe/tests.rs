@@ -1,6 +1,6 @@
 //! Tests the plans that flags make: the documented defaults, and refusals that name the flag.
 
-use windlass_common::plan::StalenessScaling;
+use windlass_common::plan::{StalenessScaling, Weights};
 
 use super::*;
 use crate::flags::Command;
@@ -236,4 +236,15 @@ fn names_say_model_and_mode() {
     assert_eq!(base_name(&source(&[]).recipe), "2nn-sync");
     let flags = ["--model", "mlp:784-30-10", "--mode", "ssp"];
     assert_eq!(base_name(&source(&flags).recipe), "mlp-784-30-10-ssp");
+}
+
+#[test]
+fn clients_that_are_asked_by_size_count_alike() {
+    let weights = |flags: &[&str]| match plan(&[&["--mode", "fedavg"], flags].concat()).unwrap().mode {
+        Mode::Fedavg(fedavg) => fedavg.weights,
+        other => panic!("{other}"),
+    };
+    assert_eq!(weights(&[]), Weights::Examples);
+    assert_eq!(weights(&["--sampler", "by-size"]), Weights::Uniform);
+    assert_eq!(weights(&["--sampler", "by-size", "--weights", "examples"]), Weights::Examples);
 }
