@@ -50,7 +50,7 @@ pub(crate) fn run(flags: &PredictFlags) -> Outcome<()> {
 fn cell(name: &str) -> String {
     let is_formula = name.starts_with(['=', '+', '-', '@', '\t']) && name.parse::<f64>().is_err();
     let name = if is_formula { format!("'{name}") } else { name.to_owned() };
-    match name.contains([',', '"', ';', '\t']) {
+    match name.contains([',', '"', ';', '\t', '\n']) {
         true => format!("\"{}\"", name.replace('"', "\"\"")),
         false => name,
     }
@@ -65,6 +65,7 @@ mod tests {
         assert_eq!(cell("=HYPERLINK(\"x\")"), "\"'=HYPERLINK(\"\"x\"\")\"");
         assert_eq!(["+a", "-a", "@a", "\ta"].map(cell), ["'+a", "'-a", "'@a", "\"'\ta\""]);
         assert_eq!(["-1", "+2.5", "-1e3", "a-b", "été"].map(cell), ["-1", "+2.5", "-1e3", "a-b", "été"]);
+        assert_eq!(cell("a\nb"), "\"a\nb\"");
         assert_eq!(cell("a,b"), "\"a,b\"");
     }
 }
