@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
-/// Most buffers kept while they are read, besides those that are free. There is one for each worker that is
-/// being sent a version of its own. A reader that holds a buffer for longer, as the evaluation of a version
-/// does, keeps it for itself. All of them may be free once updates end. So hundreds of workers must not have
-/// one each.
+/// Most buffers kept while they are read, besides the free ones. Each worker that is being sent another version
+/// reads one. Without a limit, hundreds of workers would leave hundreds of buffers behind. An older buffer is
+/// freed by its last reader.
 const READ_MAX: usize = 8;
 
 /// Shared buffers in the order in which they were given up.

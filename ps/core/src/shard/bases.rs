@@ -27,8 +27,7 @@ impl Bases {
         Self { each: in_flight as usize, sent: BTreeMap::new() }
     }
 
-    /// Notes that a worker is sent these values. It does not compute on those that it was sent for the same
-    /// step before.
+    /// Notes that a worker is sent these values. They replace earlier ones for the same step.
     pub(super) fn send(&mut self, worker: WorkerId, step: Step, snapshot: Snapshot) {
         let sent = self.sent.entry(worker).or_insert_with(|| VecDeque::with_capacity(self.each));
         if sent.back().is_some_and(|(of, _)| *of == step) {
