@@ -106,21 +106,26 @@ impl Run {
     fn live_with(&mut self, seconds: u64, workers: &[u32], report: &ShardReport) {
         for _ in 0..seconds {
             self.now = self.now.plus_seconds(1);
-            for &worker in workers {
-                let session = SessionId(worker.into());
-                self.tell(Event::Heartbeat {
-                    session,
-                    step: Step(4),
-                    local_steps: 0,
-                    bytes_up: 1,
-                    bytes_down: 1,
-                });
-            }
+            self.hear(workers);
             for shard in 0..SERVERS {
                 let report = Report::Shard(report.clone());
                 self.tell(Event::Report { shard: ShardId(shard), report });
             }
             self.tell(Event::Tick);
+        }
+    }
+
+    /// A heartbeat of each of these workers arrives.
+    fn hear(&mut self, workers: &[u32]) {
+        for &worker in workers {
+            let session = SessionId(worker.into());
+            self.tell(Event::Heartbeat {
+                session,
+                step: Step(4),
+                local_steps: 0,
+                bytes_up: 1,
+                bytes_down: 1,
+            });
         }
     }
 
@@ -298,6 +303,7 @@ fn a_silent_shard_and_a_long_queue_are_named() {
     ));
     for _ in 0..4 {
         run.now = run.now.plus_seconds(1);
+        run.hear(&[0, 1, 2]);
         let report = Report::Shard(ShardReport { queue: 200, ..ShardReport::default() });
         run.tell(Event::Report { shard: ShardId(0), report });
         run.tell(Event::Tick);
