@@ -72,7 +72,8 @@ fn so_does_a_convolutional_network() {
 /// Over links on which each gradient and all values take a third of a second.
 #[test]
 fn so_it_does_over_a_network_that_breaks_in_the_middle() {
-    for (servers, codecs) in [(1, ""), (2, "--push-codec int8"), (2, "--pull-codec topk:20%")] {
+    let cases = [(2, "--push-codec int8"), (1, ""), (2, "--pull-codec topk:20%")];
+    for (servers, codecs) in cases.into_iter().take(if is_long() { cases.len() } else { 1 }) {
         let flags = format!("{SYNC} {codecs}");
         let faults = Faults::none(Duration::from_millis(2));
         let mut broken =
