@@ -22,6 +22,11 @@ use crate::{recipe, script};
 /// Those of `windlass train` before it starts a process; or if the plan cannot be written.
 pub(crate) async fn run(mut flags: Box<PlanFlags>) -> Outcome<()> {
     if !flags.source.command.is_empty() {
+        if flags.out.is_some() {
+            return Err(Failure::usage(
+                "a plan does not hold a script's first values; on several machines run windlass join RUN -- COMMAND",
+            ));
+        }
         script::ask(&mut flags.source, &mut Interrupts::listen()?).await?;
     }
     let source = &flags.source;

@@ -13,12 +13,13 @@ use parking_lot::Mutex;
 use pyo3::create_exception;
 use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
-use windlass_common::ids::ClientId;
+use windlass_common::ids::{ClientId, Step};
 use windlass_common::plan::Model;
 use windlass_common::wire::WorkerReport;
 use windlass_worker::client::{
     BlockingClient, ClientError, JoinOptions, Next, OverlappedPush, Timeline, Work,
 };
+use windlass_worker::emulation::{Begun, Emulation};
 
 create_exception!(windlass, WindlassError, PyException, "Training together with others has failed.");
 create_exception!(windlass, Refused, WindlassError, "This worker may not take part, or not in this way.");
@@ -34,6 +35,34 @@ struct Client {
     inner: Mutex<Option<Joined>>,
     local_steps: Arc<AtomicU64>,
     timeline: Arc<Timeline>,
+    pace: Mutex<Pace>,
+}
+
+/// Makes the steps of a script last as `--step-time` says.
+#[derive(Debug)]
+struct Pace {
+    emulation: Emulation,
+    begun: Begun,
+    /// Whether a step ends with each push, and not only where the script says so.
+    is_by_push: bool,
+}
+
+impl Pace {
+    fn of(client: &BlockingClient) -> Self {
+        let emulation = Emulation::new(client.plan(), client.worker(), Step(0));
+        Self { begun: emulation.begin(), emulation, is_by_push: client.plan().training.interval.is_none() }
+    }
+
+    fn begin(&mut self) -> Begun {
+        std::mem::replace(&mut self.begun, self.emulation.begin())
+    }
+
+    fn end(&mut self) {
+        let begun = self.begin();
+        // A step that has taken longer stays as it is: libraries compile and load in their first ones.
+        let _ = self.emulation.end(begun);
+        self.begin();
+    }
 }
 
 /// A client, and what its worker has done so far.
@@ -56,14 +85,18 @@ impl Joined {
     fn push<T>(
         &mut self,
         examples: u32,
-        is_behind: bool,
+        (pace, is_behind): (&Mutex<Pace>, bool),
         call: impl FnOnce(&mut BlockingClient) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {
+        if let pace @ Pace { is_by_push: true, .. } = &mut *pace.lock() {
+            pace.end();
+        }
         let before = Instant::now();
         let pushed = call(&mut self.client)?;
         self.ended = Instant::now();
         if !is_behind {
             self.waited += self.ended - before;
+            pace.lock().begin();
         }
         self.steps += 1;
         self.work += u64::from(examples);
@@ -188,9 +221,9 @@ impl Client {
         }
         let local_steps = client.local_steps().unwrap_or_default();
         let (began, ended, waited) = (None, Instant::now(), Duration::ZERO);
-        let timeline = Arc::clone(client.timeline());
+        let (timeline, pace) = (Arc::clone(client.timeline()), Mutex::new(Pace::of(&client)));
         let joined = Joined { overlapped: None, client, steps: 0, work: 0, began, ended, waited };
-        Ok(Self { inner: Mutex::new(Some(joined)), local_steps, timeline })
+        Ok(Self { inner: Mutex::new(Some(joined)), local_steps, timeline, pace })
     }
 
     /// The clients that this worker is to train on the values at hand.
@@ -209,6 +242,7 @@ impl Client {
         self.call(py, |joined| {
             let next = joined.client.pull(values).map(step);
             joined.began.get_or_insert_with(Instant::now);
+            self.pace.lock().begin();
             next
         })
     }
@@ -225,7 +259,7 @@ impl Client {
         let from = gradient.as_slice()?;
         let work = Work { client: ClientId(of_client), examples, work: examples.into(), loss };
         self.call(py, |joined| {
-            joined.push(examples, false, |client| {
+            joined.push(examples, (&self.pace, false), |client| {
                 let mut gradient = client.gradient();
                 gradient.copy_from_slice(from);
                 client.push(gradient, work).map(drop)
@@ -278,7 +312,7 @@ impl Client {
         }
         self.call(py, |joined| {
             let overlapped = joined.overlapped.take();
-            joined.push(examples, behind, |client| {
+            joined.push(examples, (&self.pace, behind), |client| {
                 if let (Some(push), [gradient]) = (overlapped, &pieces[..]) {
                     return push.end(client, gradient, values).map(step);
                 }
@@ -309,7 +343,8 @@ impl Client {
     }
 
     /// Notes a step that this worker has made by itself, so that others know that its next push comes.
-    fn step_alone(&self) {
+    fn step_alone(&self, py: Python<'_>) {
+        py.detach(|| self.pace.lock().end());
         self.local_steps.fetch_add(1, Ordering::Relaxed);
     }
 

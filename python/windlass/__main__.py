@@ -37,8 +37,10 @@ def _share() -> None:
             yield from iterate(self)
             return
         going.append(id(self))
-        yield from loaders.setdefault(id(self), deal(self))
-        going.remove(id(self))
+        try:
+            yield from loaders.setdefault(id(self), deal(self))
+        finally:
+            going.remove(id(self))
 
     def called(module: torch.nn.Module, _: Any) -> None:
         if not (torch.is_grad_enabled() and module.training and optimizers):

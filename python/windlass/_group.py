@@ -44,7 +44,7 @@ class Follower:
         if group.tell(0)[0]:
             # The first process evaluates the model alone.
             sys.exit()
-        rank, size, seed, self.step, self.steps_per_push = group.tell(0, 0, 0, 0, 0)
+        rank, size, seed, self.batches, self.steps = group.tell(0, 0, 0, 0, 0)
         follow(rank, size, seed)
         self.is_over = False
         group.spread(tensors)

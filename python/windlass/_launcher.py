@@ -40,6 +40,7 @@ class _Launcher:
         self.trains_on: bool = hello["in_flight"] > 1
         # Where this worker may keep what it needs if it is started again.
         self.directory = Path(hello["directory"])
+        self._has_joined = False
 
     def _read(self) -> dict[str, Any]:
         line = self._stream.readline()
@@ -75,6 +76,9 @@ class _Launcher:
         **more: Any,
     ) -> Client:
         """Says what this worker trains, and joins the run when its servers are there."""
+        if self._has_joined:
+            raise Refused("a script joins once: train on without joining, or by windlass train --from RUN")
+        self._has_joined = True
         self._write({"variables": variables, "untrained": untrained, **more}, values)
         answer = self._read()
         if "refused" in answer:

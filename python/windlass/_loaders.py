@@ -1,7 +1,7 @@
 """Gives each worker its part of the data, dealt anew for each pass."""
 
 import itertools
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, Protocol
 
 import numpy as np
@@ -12,11 +12,9 @@ from ._launcher import rank, seed, size
 
 
 class Progress(Protocol):
-    """How far a run has come, for the loaders in it."""
+    """Whether a run is over, for the loaders in it."""
 
     is_over: bool
-    step: int
-    steps_per_push: int
 
 
 class _Part(Sampler[int]):
@@ -39,18 +37,21 @@ class _Part(Sampler[int]):
 
 
 class PartLoader:
-    """The batches of this worker. Counts the examples that it has given since the last push."""
+    """The batches of this worker. Counts the batches and examples that it gives."""
 
     def __init__(self, loader: Any, part: _Part | None) -> None:
         self._loader, self._part = loader, part
         self._run: Progress | None = None
         # The batches that an earlier life of this worker has done, or the run before it was resumed.
         self._done = 0
+        self.batches = 0
+        # Examples since the last optimizer step.
         self.given = 0
 
-    def join(self, run: Progress) -> "PartLoader":
-        """Ends with this run, and leaves out what is done of it."""
-        self._run, self._done = run, run.step * run.steps_per_push
+    def join(self, run: Progress, done: int) -> "PartLoader":
+        """Ends with this run, and leaves out so many batches that are done."""
+        self._run, self._done = run, done
+        self.batches += done
         return self
 
     def __getattr__(self, name: str) -> Any:
@@ -72,6 +73,10 @@ class PartLoader:
         for batch in self._batches():
             if self._run is not None and self._run.is_over:
                 return
+            if self._part is None and self._done:
+                self._done -= 1
+                continue
+            self.batches += 1
             self.given += _examples(batch)
             yield batch
 
@@ -80,7 +85,7 @@ def _examples(batch: Any) -> int:
     """The number of examples in a batch: the length of the first tensor in it."""
     if isinstance(batch, torch.Tensor):
         return len(batch) if batch.dim() else 1
-    if isinstance(batch, dict):
+    if isinstance(batch, Mapping):
         batch = list(batch.values())
     return _examples(batch[0]) if isinstance(batch, (list, tuple)) and batch else 1
 

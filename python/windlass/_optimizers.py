@@ -4,6 +4,8 @@ from typing import Any
 
 import torch
 
+from ._windlass import Refused
+
 # The server's name, the settings that it has, and those that must be as they are by default.
 _KNOWN: dict[type, tuple[str, dict[str, str], dict[str, Any]]] = {
     torch.optim.SGD: ("sgd", {"weight_decay": "weight_decay"}, {"dampening": 0}),
@@ -32,7 +34,8 @@ def on_servers(optimizer: torch.optim.Optimizer) -> tuple[str, dict[int, tuple[f
     decay. None if the servers have no such optimizer, or not with these settings.
     """
     first, *others = optimizer.param_groups
-    if type(optimizer) not in _KNOWN or optimizer.state:
+    # OneCycleLR and CyclicLR change the momentum, too.
+    if type(optimizer) not in _KNOWN or optimizer.state or "max_momentum" in first:
         return None
     name, settings, fixed = _KNOWN[type(optimizer)]
     fixed = {**fixed, "maximize": False}
@@ -51,3 +54,28 @@ def on_servers(optimizer: torch.optim.Optimizer) -> tuple[str, dict[int, tuple[f
         for parameter in group["params"]
     }
     return f"{name}:{','.join(f'{key}={float(value)!r}' for key, value in given.items())}", rules
+
+
+class Settings:
+    """An optimizer's settings as the servers have them. Only the learning rate goes with a push."""
+
+    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
+        self._optimizer, groups = optimizer, optimizer.param_groups
+        self._factors = [float(group["lr"]) / float(groups[0]["lr"]) for group in groups]
+        self._fixed = [{key: group[key] for key in optimizer.defaults if key != "lr"} for group in groups]
+
+    def rate(self) -> float:
+        """The learning rate of the first group now. Refuses if the servers would make another step by it."""
+        groups, way_out = self._optimizer.param_groups, 'join with share="updates"'
+        if len(groups) != len(self._fixed):
+            raise Refused(
+                f"the optimizer has got another parameter group: add it before join(), or {way_out}"
+            )
+        first = float(groups[0]["lr"])
+        for group, factor, fixed in zip(groups, self._factors, self._fixed, strict=True):
+            if abs(float(group["lr"]) - factor * first) > 1e-6 * abs(float(group["lr"])):
+                raise Refused(f"the rates of the parameter groups no longer keep their ratio: {way_out}")
+            for key, value in fixed.items():
+                if group[key] != value:
+                    raise Refused(f"the optimizer's {key} has changed, which the servers keep: {way_out}")
+        return first

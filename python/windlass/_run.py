@@ -1,17 +1,18 @@
 """Trains arrays together with other workers, whichever library they belong to."""
 
 import atexit
+import contextlib
 import math
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from types import TracebackType
 from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from . import _exit
 from ._launcher import launcher
 from ._windlass import Client, Refused, WindlassError
 
@@ -69,6 +70,10 @@ class Run:
         self._flat = Flat(named.values())
         self._client: Client | None = None
         self._arrays = list(named.values())
+        # Gives the arrays as the script has them now, for one that ends without `finish`.
+        self.current: Callable[[], Sequence[ArrayLike]] = lambda: self._arrays
+        # Whether the script still has arrays of its own, which are not the run's. A step on those is dropped.
+        self.is_astray = False
         self.is_over = False
         self.step = 0
         # What this worker has done by itself since its last push.
@@ -86,7 +91,6 @@ class Run:
                 f"--mode {found.mode} trains clients: call windlass.train_clients, or take another mode"
             )
         self._every = found.every_steps, found.every_seconds
-        self.steps_per_push = found.every_steps or 1
         self.is_local = self._every != (None, None)
         self._trains_on = self.is_local and found.trains_on
         if self.is_local and optimizer is not None:
@@ -104,7 +108,10 @@ class Run:
         more |= {"examples": examples, "optimizer": optimizer, "evaluates": evaluate is not None}
         self._client = found.join(variables, self.values, **more)
         _open.append(self)
+        _exit.watch()
+        self._change[:] = self.values
         self._went_on(self._client.pull(self.values))
+        self.is_astray = not np.array_equal(self._change, self.values)
 
     @property
     def is_alone(self) -> bool:
@@ -115,6 +122,7 @@ class Run:
         """What all have learned, as of the last call."""
         if self.is_alone:
             return [np.asarray(array) for array in self._arrays]
+        self.is_astray = False
         return self._flat.unpack(self.values)
 
     def share(self, arrays: Sequence[ArrayLike], examples: int, loss: float | None = None) -> Arrays:
@@ -126,14 +134,20 @@ class Run:
 
     def share_now(self, arrays: Sequence[ArrayLike], loss: float | None = None) -> Arrays:
         """As `share`, when `is_due` has said so."""
+        if self.is_astray:
+            return self.arrays()
         mine = np.empty_like(self.values) if self._trains_on else self._change
         self._flat.pack(arrays, mine)
         self.share_flat(mine, loss)
-        return self._flat.unpack(mine)
+        learned = self._flat.unpack(mine)
+        self._arrays = list(learned)
+        return learned
 
     def is_due(self, examples: int) -> bool:
         """Counts a step over so many examples, and says whether what was learned is to be shared now."""
         assert self._client is not None
+        if self.is_astray:
+            return True
         self._steps, self._examples = self._steps + 1, self._examples + max(examples, 1)
         if not self.is_local:
             return True
@@ -188,8 +202,9 @@ class Run:
         self, gradients: Sequence[ArrayLike], examples: int, rate: float, loss: float | None = None
     ) -> Arrays:
         """Gives mean gradients over so many examples, and returns what the servers have made of them."""
-        self._flat.pack(gradients, self._change)
-        self.push_flat([self._change], examples, loss, rate)
+        if not self.is_astray:
+            self._flat.pack(gradients, self._change)
+            self.push_flat([self._change], examples, loss, rate)
         return self.arrays()
 
     def push_flat(
@@ -216,6 +231,7 @@ class Run:
             self._client.push_from(variable, gradient, examples, rate)
 
     def _went_on(self, step: int | None) -> None:
+        _exit.failure = None
         self.is_over = step is None
         self.step = self.step if step is None else step
 
@@ -233,7 +249,7 @@ class Run:
         """
         if self._client is not None and self in _open:
             mine = np.empty_like(self.values)
-            self._flat.pack(self._arrays if arrays is None else arrays, mine)
+            self._flat.pack(self.current() if arrays is None else arrays, mine)
             self.finish_flat(mine)
         return self.arrays()
 
@@ -257,7 +273,8 @@ class Run:
     def give_up(self, reason: str) -> None:
         """Ends the run for all, since this worker cannot go on."""
         if self._client is not None:
-            self._client.abort(reason)
+            with contextlib.suppress(WindlassError):  # It may have ended already.
+                self._client.abort(reason)
 
 
 # Runs that this script takes part in. Others wait for it until it has finished.
@@ -267,10 +284,10 @@ _open: list[Run] = []
 def _finish_all() -> None:
     for run in list(_open):
         try:
-            if _raised is None:
+            if _exit.failure is None:
                 run.finish()
             else:
-                run.give_up(_raised)
+                run.give_up(_exit.failure)
         except WindlassError as error:
             print(f"error: {error}", file=sys.stderr)
 
@@ -281,15 +298,4 @@ def log(**metrics: float) -> None:
         run.log(**metrics)
 
 
-_raised: str | None = None
-_hook = sys.excepthook
-
-
-def _note(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-    global _raised
-    _raised = f"{kind.__name__}: {error}"
-    _hook(kind, error, trace)
-
-
-sys.excepthook = _note
 atexit.register(_finish_all)

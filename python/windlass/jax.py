@@ -35,9 +35,10 @@ class join:  # noqa: N801, since it is called like a function
 
     def __call__(self, params: Any, examples: int, loss: float | None = None) -> Any:
         """Gives what has changed, learned from so many examples, and returns what all have learned."""
-        if self._run.is_alone or not self._run.is_due(examples):
-            return params
-        return self._params(self._run.share_now(self._leaves(params), loss))
+        if not self._run.is_alone and self._run.is_due(examples):
+            params = self._params(self._run.share_now(self._leaves(params), loss))
+        self._run.current = lambda: self._leaves(params)
+        return params
 
     @staticmethod
     def _leaves(params: Any) -> list[Any]:

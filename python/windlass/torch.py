@@ -1,17 +1,20 @@
 """Trains a PyTorch model together with other workers, from the loop that it has."""
 
 import hashlib
+import sys
+import warnings
 from collections.abc import Callable
 from typing import Any, Literal
 
 import numpy as np
 import torch
 
+from ._bookmark import Bookmark
 from ._group import Follower, Group
 from ._launcher import is_alone, launcher, rank
 from ._loaders import deal
 from ._moments import Moments
-from ._optimizers import on_servers
+from ._optimizers import Settings, on_servers
 from ._overlap import Overlap, gradient_of
 from ._run import Run
 from ._windlass import Refused
@@ -22,8 +25,8 @@ __all__ = ["finish", "join"]
 def _trained(model: torch.nn.Module, buffers: str) -> tuple[dict[str, Any], dict[str, Any]]:
     """The parameters that are trained, and the buffers that go with them, such as running means."""
     named = {name: p for name, p in model.named_parameters() if p.requires_grad}
-    # Counters stay with their worker.
-    means = {name: b for name, b in model.named_buffers() if b.is_floating_point()}
+    # Counters stay with their worker, and so do masks: the change of an infinite value is no number.
+    means = {name: b for name, b in model.named_buffers() if b.is_floating_point() and b.isfinite().all()}
     return named, means if buffers == "mean" else {}
 
 
@@ -46,7 +49,8 @@ class _Shared:
         # The learning rate of a push that has begun during the backward pass.
         self._rate: float | None = None
         self._group = group
-        self._parameters = list(named.values())
+        self._named, self._parameters = named, list(named.values())
+        self._has_warned = False
         self._tensors = [tensor.detach() for tensor in (*self._parameters, *means.values())]
         found = launcher()
         is_local = found is not None and (found.every_steps, found.every_seconds) != (None, None)
@@ -70,17 +74,13 @@ class _Shared:
             by = [{"by": "optimizer", "rate": rate, "weight_decay": decay} for rate, decay in of]
             is_one = len(set(of)) == 1 and not means
             options |= {"optimizer": name, "updates": [] if is_one else by + [{"by": "change"}] * len(means)}
-            self._factors = [
-                float(g["lr"]) / float(optimizer.param_groups[0]["lr"]) for g in optimizer.param_groups
-            ]
+            self._settings = Settings(optimizer)
         elif is_local and means:
             # Running means are averaged, whatever the servers make of the parameters.
             options["updates"] = [{"by": "optimizer", "rate": 1.0}] * len(named) + [{"by": "change"}] * len(
                 means
             )
-        arrays = {
-            name: t.cpu().float().numpy() for name, t in zip((*named, *means), self._tensors, strict=True)
-        }
+        arrays = dict(zip((*named, *means), self._arrays(), strict=True))
         if evaluate is not None:
             if buffers == "own" and any(b.is_floating_point() for b in model.buffers()):
                 raise Refused('evaluate= needs the running means of the model: leave out buffers="own"')
@@ -92,7 +92,14 @@ class _Shared:
         self._parts, self._values = ([p.view(s) for p, s in zip(part, shapes, strict=True)] for part in parts)
         self._is_rounded = any(t.dtype != torch.float32 for t in self._tensors)
         self._take(self._values)
+        self.run.current, self.run.is_astray = self._arrays, False
+        if any(tensor.dtype == torch.float64 for tensor in self._tensors):
+            _note("the servers keep float32, so that parameters in float64 lose digits")
+        self.bookmark = Bookmark(self.run.step)
         self._moments = None if server is not None else Moments(optimizer, self.run.step)
+
+    def _arrays(self) -> list[Any]:
+        return [tensor.cpu().float().numpy() for tensor in self._tensors]
 
     @torch.no_grad()
     def _score(self, model: torch.nn.Module, arrays: list[Any], evaluate: Callable[[Any], Any]) -> Any:
@@ -113,6 +120,7 @@ class _Shared:
         is_due = self.run.is_due(examples)
         if is_due:
             self._check_frozen()
+            self.bookmark.keep(self.run.step)
             torch._foreach_copy_(self._parts, self._tensors)
             self.run.share_flat(self._mine)
             self._take(self._parts)
@@ -126,7 +134,7 @@ class _Shared:
     def lead(self, found: Any) -> None:
         """Gives the other processes of this worker their place, and the values to begin with."""
         if self._group is not None:
-            self._group.tell(found.rank, found.size, found.seed, self.run.step, self.run.steps_per_push)
+            self._group.tell(found.rank, found.size, found.seed, self.bookmark.batches, self.bookmark.steps)
             self._group.spread(self._tensors)
 
     @torch.no_grad()
@@ -137,40 +145,41 @@ class _Shared:
         torch._foreach_copy_(self._parts, self._tensors)
         self.run.finish_flat(self._mine)
         torch._foreach_copy_(self._tensors, self._values)
+        self.bookmark.forget()
         if self._moments is not None:
             self._moments.forget()
         if self._group is not None:
             self._group.spread(self._tensors)
 
     @torch.no_grad()
-    def push(self, examples: int, optimizer: torch.optim.Optimizer) -> None:
+    def push(self, examples: int) -> None:
         """Lets the servers make a step of the gradients."""
-        rates = [float(group["lr"]) for group in optimizer.param_groups]
-        for rate, factor in zip(rates, self._factors, strict=True):
-            if abs(rate - factor * rates[0]) > 1e-6 * abs(rate):
-                raise Refused("the rates of the parameter groups no longer keep their ratio: share updates")
+        rate = self._settings.rate()
+        unused = next((name for name, p in self._named.items() if p.grad is None), None)
+        if unused and not self._has_warned:
+            self._has_warned = True
+            _note(f'{unused} has no gradient; weight decay and momentum move it, unless share="updates"')
+        self.bookmark.keep(self.run.step)
         self._check_frozen()
         if self._overlap is None:
             changes = self._changes_of_means()
             pieces = [piece.numpy().ravel() for piece in (*map(gradient_of, self._parameters), *changes)]
         else:
-            self._begin_overlapped(rates[0])
+            self._begin_overlapped(rate)
             self._overlap.complete()
             pieces, self._rate = [self._mine], None
-        self.run.push_flat(pieces, examples, rate=rates[0])
+        self.run.push_flat(pieces, examples, rate=rate)
         self._take(self._values)
 
-    def overlap(
-        self, named: dict[str, Any], optimizer: torch.optim.Optimizer, examples: Callable[[], int]
-    ) -> None:
-        """From now on the gradients of these parameters leave during the backward pass."""
+    def overlap(self, examples: Callable[[], int]) -> None:
+        """From now on gradients leave during the backward pass."""
 
         def send_from(parameter: int) -> None:
-            rate = float(optimizer.param_groups[0]["lr"])
+            rate = self._settings.rate()
             self._begin_overlapped(rate)
             self.run.push_from(parameter, self._mine, examples(), rate)
 
-        self._overlap = Overlap(named, self._parts, send_from)
+        self._overlap = Overlap(self._named, self._parts, send_from)
 
     def _begin_overlapped(self, rate: float) -> None:
         if self._rate is None:
@@ -203,6 +212,20 @@ def _digest(tensors: list[Any]) -> str:
     return digest.hexdigest() if tensors else ""
 
 
+def _note(sentence: str) -> None:
+    print(f"note: {sentence}", file=sys.stderr)
+
+
+def _catch_up(optimizer: torch.optim.Optimizer, scheduler: Any, steps: int) -> None:
+    """Takes a scheduler past the steps that were made before this script was started."""
+    if scheduler is not None:
+        with warnings.catch_warnings(action="ignore", category=UserWarning):  # of steps without the optimizer
+            for _ in range(steps):
+                scheduler.step()
+    elif steps and "initial_lr" in optimizer.param_groups[0]:
+        _note(f"{steps} steps are left out; a scheduler that steps with each needs join(scheduler=...)")
+
+
 _shared: _Shared | Follower | None = None
 
 
@@ -214,6 +237,7 @@ def join(
     share: Literal["auto", "gradients", "updates"] = "auto",
     buffers: Literal["mean", "own"] = "mean",
     evaluate: Callable[[Any], Any] | None = None,
+    scheduler: Any = None,
     overlap: bool = False,
 ) -> Any:
     """Trains the model together with the other workers: each `optimizer.step()` shares what was learned.
@@ -222,6 +246,7 @@ def join(
     the servers have the optimizer, workers push gradients, and else how their own optimizers have changed the
     values; `share` chooses. With `buffers="own"` running means and the like stay with their worker.
     `evaluate(model)` returns an accuracy, or numbers by name. Another process calls it during the training.
+    A `scheduler` that steps with the optimizer goes on where it was when the script is started again.
     With `overlap` gradients leave during `backward()`; they must not be accumulated, clipped or scaled then.
     """
     global _shared
@@ -233,7 +258,8 @@ def join(
         _shared = follower = Follower(
             group, [t.detach() for t in (*named.values(), *means.values())], optimizer
         )
-        return None if loader is None else deal(loader).join(follower)
+        _catch_up(optimizer, scheduler, follower.steps)
+        return None if loader is None else deal(loader).join(follower, follower.batches)
     found = launcher()
     if group is not None:
         group.tell(found is not None and found.is_evaluator)
@@ -241,33 +267,42 @@ def join(
     examples = len(data) if hasattr(data, "__len__") else 0
     _shared = shared = _Shared(model, optimizer, share, buffers, examples, evaluate, group)
     shared.lead(found)
-    mine = None if loader is None else deal(loader).join(shared.run)
+    bookmark = shared.bookmark
+    _catch_up(optimizer, scheduler, bookmark.steps)
+    mine = None if loader is None else deal(loader).join(shared.run, bookmark.batches)
 
     def given() -> int:
-        examples, count = 1, mine.given if mine else 0
-        if mine:
-            examples, mine.given = max(count, 1), 0
+        return 1 if mine is None else max(mine.given, 1)
+
+    def count_step() -> int:
+        """Returns the examples of the step."""
+        examples = given()
+        bookmark.steps += 1
+        if mine is not None:
+            bookmark.batches, mine.given = mine.batches, 0
         return examples
 
     if not shared.has_server_optimizer:
-        optimizer.register_step_post_hook(lambda *_: shared.share(given()))
+        optimizer.register_step_post_hook(lambda *_: shared.share(count_step()))
         return mine
 
     if overlap:
-        shared.overlap(_trained(model, buffers)[0], optimizer, lambda: max(mine.given, 1) if mine else 1)
+        shared.overlap(given)
 
     def step(closure: Callable[[], Any] | None = None) -> Any:
         loss = None
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
-        shared.push(given(), optimizer)
+        shared.push(count_step())
         # Schedulers ask whether there was a step.
         optimizer._opt_called = True  # type: ignore[attr-defined]
         return loss
 
     # Else schedulers would wrap it to learn that, which they can only do with a method.
     step._wrapped_by_lr_sched = True  # type: ignore[attr-defined]
+    # A GradScaler would leave it to a fused optimizer to unscale the gradients.
+    optimizer._step_supports_amp_scaling = False  # type: ignore[attr-defined]
     optimizer.step = step  # type: ignore[method-assign]
     return mine
 

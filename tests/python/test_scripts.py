@@ -5,6 +5,7 @@ import io
 import json
 import os
 import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -34,6 +35,16 @@ for step in range(steps):
     w, b = run.share([w - 0.1 * x[i].T @ error / 16, b - 0.1 * error.mean()], examples=16)
 w, b = run.finish()
 print("result", w.tobytes().hex(), float(abs(w - np.arange(4.0)).max()))
+"""
+
+
+# Adds 1 in each of seven steps. Each worker begins with values of its own.
+COUNTING = """
+import sys, numpy as np, windlass
+w = np.full(2, 100.0 * windlass.rank())
+run = windlass.join({"w": w})
+for step in range(7):
+    (w,) = run.share([w + 1], examples=1)
 """
 
 
@@ -86,6 +97,27 @@ class Scripts(unittest.TestCase):
         done = self.train(script, "--workers", "2", fails=True)
         raised = re.search(r"ValueError: no luck at (\S+)", done.stderr)
         self.assertLess(time.time() - float(raised[1]), 5)
+
+    def counted(self):
+        return load_file(self.folder / "run/model.safetensors")["w"][0]
+
+    def test_values_of_a_script_give_way_to_those_of_the_run(self):
+        self.train(COUNTING, "--workers", "2", "--every", "5", "--optimizer", "sgd", "--rate", "1")
+        # In the last round worker 0 has made two steps, and worker 1, which dropped its first, one.
+        self.assertAlmostEqual(self.counted(), 5 + 5 / 3, 5)
+        (self.folder / "run").rename(self.folder / "first")
+        self.train(COUNTING, "--workers", "1", "--from", "first", "--step-time", "const:100ms")
+        self.assertAlmostEqual(self.counted(), 5 + 5 / 3 + 6, 5)
+        self.assertGreater(json.loads((self.folder / "run/summary.json").read_text())["training_s"], 0.4)
+
+    def test_an_exit_code_or_a_second_join_fails_the_run(self):
+        for line, sentence in [
+            ("    if windlass.rank(): sys.exit(1)", "sys.exit(1)"),
+            ("    if windlass.rank(): raise SystemExit(1)", "worker 1 ended with exit code 1"),
+            ("windlass.join({'w': w})", "a script joins once"),
+        ]:
+            shutil.rmtree(self.folder / "run", ignore_errors=True)
+            self.assertIn(sentence, self.train(COUNTING + line, "--workers", "2", fails=True).stderr)
 
     def test_a_process_of_its_own_evaluates(self):
         script = SQUARES.replace(
@@ -286,7 +318,8 @@ class Scripts(unittest.TestCase):
         self.assertEqual(run.returncode, 130, said)
         self.assertIn("kept: checkpoint", said)
         (self.folder / "script.py").write_text(SQUARES)
-        command = ["windlass", "train", "--resume", "run", "--", sys.executable, "script.py"]
+        self.assertNotIn("Traceback", said)
+        command = shlex.split(re.search("to go on with it: (.*)", said)[1])
         done = subprocess.run(command, cwd=self.folder, capture_output=True, text=True, timeout=60)
         self.assertEqual(done.returncode, 0, done.stderr)
         self.assertIn("have been done", done.stderr)

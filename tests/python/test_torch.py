@@ -12,6 +12,7 @@ import unittest
 from pathlib import Path
 
 import torch
+from safetensors.torch import load_file
 from torch import nn
 
 # Trains on examples in their order, and prints the values.
@@ -37,6 +38,44 @@ for epoch in range(2):
 windlass.torch.finish(model)
 values = torch.cat([v.flatten().float() for v in model.state_dict().values()])
 print("values", " ".join(map(str, values.tolist())))
+"""
+
+# Trains with the habits that its arguments name, first joined and killed half way, then alone.
+HABITS = """
+import os, sys, torch, windlass.torch
+def train(joins, has=sys.argv.__contains__):
+    torch.manual_seed(0)
+    loader = torch.utils.data.DataLoader(torch.randn(160, 8), batch_size=4)
+    loader = list(loader) if has("list") else loader
+    model = torch.nn.Linear(8, 1)
+    model.register_buffer("mask", torch.tensor([0, -torch.inf]))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9, fused=has("scaled"))
+    schedule = torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.5)
+    scaler = torch.amp.GradScaler("cpu", enabled=has("scaled"))
+    if joins:
+        loader = windlass.torch.join(model, optimizer, loader, scheduler=schedule)
+    for number, x in enumerate(loader):
+        if number == 22 and not os.path.exists("killed"):
+            open("killed", "w"); os.kill(os.getpid(), 9)
+        scaler.scale((model(x) - model.mask.exp().sum()).square().mean()).backward()
+        if number % 4 == 3:
+            scaler.step(optimizer); scaler.update(); optimizer.zero_grad(); schedule.step()
+    if joins:
+        windlass.torch.finish(model)
+    return model.state_dict()
+torch.testing.assert_close(train(True), train(False), atol=1e-6, rtol=0)
+"""
+
+# Knows nothing of Windlass, looks at a batch first, and adds 1 in each step.
+UNCHANGED = """
+import torch
+loader = torch.utils.data.DataLoader(torch.ones(22, 1).double())
+next(iter(loader))
+model = torch.nn.Linear(1, 1, bias=False).double()
+torch.nn.init.zeros_(model.weight)
+optimizer = torch.optim.SGD(model.parameters(), lr=1)
+for x in loader:
+    optimizer.zero_grad(); (-model(x)).sum().backward(); optimizer.step()
 """
 
 
@@ -107,6 +146,31 @@ class Torch(unittest.TestCase):
     def assert_close(self, found, expected, within):
         self.assertLess(max(abs(a - b) for a, b in zip(found, expected, strict=True)), within)
 
+    def result(self, script, flags, arguments):
+        """The model that the servers have after a script."""
+        with tempfile.TemporaryDirectory() as folder:
+            Path(folder, "script.py").write_text(script)
+            command = [
+                *f"windlass train --run-dir run {flags} --".split(),
+                sys.executable,
+                *arguments.split(),
+            ]
+            done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=100)
+            self.assertEqual(done.returncode, 0, done.stderr)
+            return load_file(Path(folder, "run/model.safetensors"))
+
+    def test_accumulation_schedulers_scalers_and_masks_survive_a_restart(self):
+        for habit in "list", "scaled":
+            self.assertEqual(
+                set(self.result(HABITS, "--workers 1", f"script.py {habit}")), {"weight", "bias"}
+            )
+
+    def test_the_last_steps_of_an_unchanged_script_count(self):
+        result = self.result(
+            UNCHANGED, "--workers 2 --every 5 --optimizer sgd --rate 1", "-m windlass script.py"
+        )
+        self.assertEqual(result["weight"].item(), 11)
+
     def test_one_worker_trains_as_the_script_alone(self):
         groups = "[{'params': model[0].parameters()}, {'params': model[3].parameters(), 'lr': 0.02}]"
         for optimizer in [
@@ -175,6 +239,7 @@ class Torch(unittest.TestCase):
     def test_what_would_train_another_model_is_refused_by_name(self):
         clip = "if number == 3: nn.utils.clip_grad_norm_(model.parameters(), 0.001)"
         for how, sentence in [
+            ({"after": "optimizer.param_groups[0]['momentum'] = 0.5"}, "momentum has changed"),
             ({"overlap": True, "before": clip}, "the gradient of 0.weight was changed after backward()"),
             ({"overlap": True, "before": "model(a).sum().backward()"}, "3.bias got a second gradient"),
             (

@@ -93,7 +93,7 @@ pub(crate) fn parse<T: Into<OsString> + Clone>(
 }
 
 /// What cannot be given beside a script.
-const DECIDED_BY_SCRIPT: [&str; 22] = [
+const DECIDED_BY_SCRIPT: &[&str] = &[
     "model",
     "data",
     "passes",
@@ -103,7 +103,6 @@ const DECIDED_BY_SCRIPT: [&str; 22] = [
     "rate",
     "schedule",
     "warm_up",
-    "from",
     "plan",
     "worker_program",
     "grid",
@@ -115,6 +114,13 @@ const DECIDED_BY_SCRIPT: [&str; 22] = [
     "local_passes",
     "local_steps",
     "local_rate",
+    "local_rate_decay",
+    "local_momentum",
+    "local_weight_decay",
+    "clip_norm",
+    "proximal",
+    "stragglers",
+    "dropout",
     "compute_threads",
 ];
 

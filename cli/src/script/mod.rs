@@ -4,6 +4,7 @@
 //! trains and with which values it begins. Then there can be a plan, and servers.
 
 mod evaluator;
+mod gpus;
 mod socket;
 
 use std::ffi::{OsStr, OsString};
@@ -13,6 +14,7 @@ use std::thread::available_parallelism;
 
 use tempfile::TempDir;
 use tokio::net::UnixListener;
+use windlass_common::codec::Codec;
 use windlass_common::exit::Exit;
 use windlass_common::ids::WorkerId;
 use windlass_common::layout::{Initial, Layout, Variable};
@@ -75,6 +77,10 @@ impl Started {
                 directory.clone()
             }
             _ => {
+                if source.recipe.push_codec == Codec::Factors {
+                    crate::remark("note: a script's gradients have no factors, and are pushed as bf16");
+                    source.recipe.push_codec = Codec::Bf16;
+                }
                 // Wrong flags are refused before anything is started.
                 let plan = check(source)?;
                 let base = format!("{}-{}", name_of(&source.command), source.recipe.mode.name());
@@ -173,7 +179,17 @@ impl Script {
 
     /// The script as this worker runs it.
     pub(crate) fn program(&self, worker: WorkerId) -> Program {
-        self.run(self.sockets.path(worker).into(), worker.0 == 0)
+        let mut program = self.run(self.sockets.path(worker).into(), worker.0 == 0);
+        let gpus = gpus::of_worker(worker.index(), self.workers);
+        program.environment.extend(gpus.map(|gpus| (gpus::VARIABLE.into(), gpus.into())));
+        program
+    }
+
+    /// The script as the end of a command that can be copied.
+    pub(crate) fn as_arguments(&self) -> String {
+        self.command
+            .iter()
+            .fold(" --".into(), |line, word| format!("{line} {}", crate::shell::path(Path::new(word))))
     }
 
     /// The script with this socket to its launcher.

@@ -184,6 +184,7 @@ pub(crate) async fn carry_out(
     let deadline = conditions.connect_deadline;
     let mut processes = Processes::new(part, &directory, programs, deadline, beginning.checkpoints.clone())?;
     let mut judge = scorer.clone().map(Judge::Model);
+    let command = script.as_ref().map_or_else(String::new, |started| started.script.as_arguments());
     if let Some(script) = script {
         judge = script.evaluator.clone().map(Judge::Script);
         processes.take_over(script);
@@ -213,7 +214,7 @@ pub(crate) async fn carry_out(
             model_file::write(&file, &plan, best)?;
             failure.details.push(format!("the best model that was evaluated is in {}", shell::path(&file)));
         }
-        failure.details.extend(way_on(&failure, &plan, &directory, &seen, is_joined));
+        failure.details.extend(way_on(&failure, &plan, (&directory, &command), &seen, is_joined));
         return Err(failure);
     }
     if seen.is_at_target {
@@ -283,8 +284,7 @@ fn prepare(flags: &TrainFlags, given: Option<&[f32]>) -> Outcome<Prepared> {
     let checkpoints = flags.checkpoints.as_deref().map(claim).transpose().or_exit(Exit::Usage)?;
     if let Some(file) = from {
         from_model::begin(&file, &directory, checkpoints.as_deref(), &plan)?;
-    }
-    if let Some(values) = given {
+    } else if let Some(values) = given {
         from_model::begin_with_values(values, &directory, checkpoints.as_deref(), &plan)?;
     }
     let beginning = Beginning { checkpoints, ..Beginning::default() };
@@ -462,7 +462,13 @@ fn report_failure(mut failure: Failure, directory: &Path, began: SystemTime, add
 }
 
 /// How the run is gone on with, if that would not end in the same failure.
-fn way_on(failure: &Failure, plan: &Plan, run: &Path, seen: &Seen, is_joined: bool) -> Option<String> {
+fn way_on(
+    failure: &Failure,
+    plan: &Plan,
+    (run, script): (&Path, &str),
+    seen: &Seen,
+    is_joined: bool,
+) -> Option<String> {
     let resume = format!("to go on with it:  windlass train --resume {}", shell::path(run));
     let has_diverged = |text: &String| text.contains(DIVERGED);
     if has_diverged(&failure.sentence()) || failure.details.iter().any(has_diverged) {
@@ -471,6 +477,6 @@ fn way_on(failure: &Failure, plan: &Plan, run: &Path, seen: &Seen, is_joined: bo
     match is_joined {
         _ if !seen.can_go_on => None,
         true => Some("to go on with it:  start the same command again on every machine".to_owned()),
-        false => Some(resume),
+        false => Some(resume + script),
     }
 }

@@ -67,6 +67,8 @@ pub(super) struct Run {
     deadline: Option<Instant>,
     restarts: Restarts,
     ending: Ending,
+    /// The first script that has failed after its part of the training.
+    failed_script: Option<Exited>,
 }
 
 /// What is known of a run after its end.
@@ -125,6 +127,7 @@ impl Run {
             unclear: Vec::new(),
             deadline: None,
             ending: Ending::Not,
+            failed_script: None,
         }
     }
 
@@ -373,6 +376,9 @@ impl Run {
         };
         match on_exit(exited.role, exited.status, known) {
             ExitPolicy::Fine => {}
+            ExitPolicy::Remark if known.is_script && is_worker(&exited.role) => {
+                self.failed_script.get_or_insert(exited);
+            }
             ExitPolicy::Remark => {
                 self.show.notice(&format!("{}, when the run needed it no more", exited.sentence()))
             }

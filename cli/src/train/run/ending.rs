@@ -120,7 +120,7 @@ impl Run {
 
     /// Waits until the scripts have ended: with the result they may do whatever their users want.
     async fn let_scripts_end(&mut self, interrupts: &mut Interrupts) -> Outcome<()> {
-        let mut failed = None;
+        let mut failed = self.failed_script.take();
         while !self.processes.children.all_have_trained() {
             let exited = tokio::select! {
                 exited = self.processes.children.next_exit() => exited,
