@@ -1,6 +1,6 @@
 //! Kills servers whose shards have standbys, and shows that nothing is lost and nothing counts twice.
 //!
-//! Five servers are killed in each run, the coordinator's among them, or as many as `WINDLASS_TORTURE` says.
+//! Three servers are killed in each run, the coordinator's among them, or as many as `WINDLASS_TORTURE` says.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,6 @@
 //! Workers are killed, stopped and started at random moments: nothing is lost or counts twice.
 //!
-//! Five schedules are gone through, in fedavg two, or as many as `WINDLASS_TORTURE` says. In every fifth
+//! Three schedules are gone through, in fedavg two, or as many as `WINDLASS_TORTURE` says. In every fifth
 //! schedule of the longer form sync stops a worker for longer than the 10 s after which a silent connection
 //! is given up; in async the others would end the run meanwhile.
 
