@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Checks and tests everything once: scripts/test.sh. With --all it goes through many more seeds, schedules of faults and
-# clusters, which takes hours. It installs what is missing where it may; what it has to skip is named at the end.
+# Checks and tests everything once: scripts/test.sh. With --all it goes through the mutations and many more seeds, schedules
+# of faults and clusters, which takes hours. It installs what is missing where it may; what it has to skip is named at the end.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -30,6 +30,8 @@ for part in fmt clippy; do
 done
 
 seeds=0..10000
+# Mutations test the tests, and build the cores once more.
+filter=(--skip every_broken_rule_is_noticed)
 skipped=()
 # Tests over several hosts make network namespaces.
 [ "$(id -u)" != 0 ] || command -v ip >/dev/null || install iproute2
@@ -37,6 +39,7 @@ has_hosts=true
 unshare --net true 2>/dev/null || { has_hosts=false; skipped+=("tests over several hosts (hosts), which need root"); }
 if "$all"; then
     seeds=0..300000
+    filter=()
     # The ranges are those of tests/src/seeds.rs and tests/process/src/schedule.rs.
     export WINDLASS_SEED_TIMES=10 WINDLASS_TORTURE=20
     command -v python3 >/dev/null || skipped+=("checkpoints on S3, which need python3")
@@ -114,7 +117,7 @@ packages() {
 simulation() {
     renice 19 "$BASHPID" >/dev/null
     cargo test --profile simulation --locked -p windlass-common -p windlass-checkpoint -p windlass-ps-core \
-        -p windlass-worker-core -p windlass-report -p windlass-tests
+        -p windlass-worker-core -p windlass-report -p windlass-tests -- "${filter[@]}"
     "${CARGO_TARGET_DIR:-target}/simulation/hunt" --seeds "$seeds"
 }
 
@@ -152,7 +155,7 @@ if [ "$(id -u)" = 0 ] && command -v python3 >/dev/null; then
 else
     skipped+=("examples for clusters, which need root and python3")
 fi
-say "cores, mutations, and simulated clusters with faults: seeds $seeds"
+say "cores, and simulated clusters with faults: seeds $seeds"
 await simulation
 say "real processes whose waiting is measured"
 cargo test "${optimised[@]}" "${alone[@]/#/--test=}"
