@@ -87,12 +87,17 @@ static ALLOCATOR: Counting = Counting;
 type Sites = BTreeMap<String, (usize, usize)>;
 
 /// Keeps what is allocated during `work` in requests of at least so many bytes, by all threads.
-fn sites(least: usize, work: impl FnOnce()) -> Sites {
+fn requests(least: usize, work: impl FnOnce()) -> Vec<(usize, Backtrace)> {
     COUNTED.store(least, Ordering::SeqCst);
     work();
     COUNTED.store(NOTHING, Ordering::SeqCst);
+    std::mem::take(&mut *KEPT.lock().unwrap())
+}
+
+/// Names who made the requests. That takes seconds, in which a server that waited would free its idle buffers.
+fn sites(requests: Vec<(usize, Backtrace)>) -> Sites {
     let mut sites = Sites::new();
-    for (size, backtrace) in std::mem::take(&mut *KEPT.lock().unwrap()) {
+    for (size, backtrace) in requests {
         let (count, largest) = sites.entry(site(&backtrace.to_string())).or_default();
         (*count, *largest) = (*count + 1, size.max(*largest));
     }
@@ -212,11 +217,11 @@ fn train(mode: Mode, codecs: Codecs, workers: u32) -> (Sites, Sites) {
             barrier.wait();
         };
         turn();
-        found.extend([LARGE, 0].map(|least| sites(least, turn)));
+        found.extend([LARGE, 0].map(|least| requests(least, turn)));
         barrier.wait();
     });
     let all = found.pop().unwrap();
-    (found.pop().unwrap(), all)
+    (sites(found.pop().unwrap()), sites(all))
 }
 
 /// Examples for a step.
@@ -261,7 +266,8 @@ const OF_CORES: usize = 12;
 #[test]
 fn the_allocator_counts_and_says_who_asked() {
     let _alone = ALONE.lock();
-    let found = sites(LARGE, || drop(std::hint::black_box(models::by_name("2nn").unwrap().variables())));
+    let found =
+        sites(requests(LARGE, || drop(std::hint::black_box(models::by_name("2nn").unwrap().variables()))));
     // Who runs the tests may be starting a thread.
     assert!(found.keys().all(|site| site.contains("pthread_create")), "{found:?}");
     let (values, mut gradient) = (vec![0.1; 199_210], vec![0.0; 199_210]);
@@ -270,7 +276,7 @@ fn the_allocator_counts_and_says_who_asked() {
         let mut model = models::by_name("2nn").unwrap();
         model.gradient(&values, Batch::new(&features, &labels), &mut gradient);
     };
-    let found = sites(LARGE, by_model);
+    let found = sites(requests(LARGE, by_model));
     // A model's values lie in these.
     assert!(found.keys().any(|site| site.starts_with("common/src/kernels/floats.rs")), "{found:?}");
     assert!(found.keys().any(|site| site.starts_with("matrixmultiply-")), "{found:?}");
