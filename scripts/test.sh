@@ -155,10 +155,10 @@ if [ "$(id -u)" = 0 ] && command -v python3 >/dev/null; then
 else
     skipped+=("examples for clusters, which need root and python3")
 fi
-say "cores, and simulated clusters with faults: seeds $seeds"
-await simulation
 say "real processes whose waiting is measured"
 cargo test "${optimised[@]}" "${alone[@]/#/--test=}"
+say "cores, and simulated clusters with faults: seeds $seeds"
+await simulation
 if "$all" && command -v python3 >/dev/null; then
     say "checkpoints on S3"
     scripts/test-s3.sh
