@@ -87,7 +87,7 @@ fn every_codec_trains_in_every_mode_and_with_every_model() {
         // All codecs once, and all optimizers.
         let push = 5 * mode % PUSHES.len();
         trains("2nn", mode, push, little, 0.3);
-        if is_long() || ["softsync", "fedavg"].contains(&name) {
+        if is_long() || ["sync", "fedavg"].contains(&name) {
             // Twice as long, since how good it is sooner depends on who pushes when.
             trains("cnn", mode, push, &little.replace("--passes 0.5", "--passes 1"), 0.3);
         }
