@@ -8,7 +8,7 @@ use windlass_common::exit::Exit;
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{
     Checkpoints, Cluster, Codecs, Data, FORMAT, Fedavg, Goal, Interval, LocalWork, Mode, Model, OWN_MODEL,
-    Plan, TEXT_BYTES_MAX, Training,
+    Plan, Sampler, TEXT_BYTES_MAX, Training,
 };
 use windlass_common::schedule::{Schedule, Shape};
 
@@ -275,8 +275,16 @@ fn plan_of(recipe: &RecipeFlags, name: &str) -> Outcome<Plan> {
         },
         model: Model::new(model_name(recipe), vec![variable]),
     };
-    plan.check().or_exit(Exit::Usage)?;
+    check_without_data(plan.clone())?;
     Ok(plan)
+}
+
+/// Checks all but the sizes of clients, which `--sampler by-size` needs and only the data can tell.
+fn check_without_data(mut plan: Plan) -> Outcome<()> {
+    if let Mode::Fedavg(Fedavg { sampler: sampler @ Sampler::BySize, .. }) = &mut plan.mode {
+        *sampler = Sampler::Uniform;
+    }
+    plan.check().or_exit(Exit::Usage)
 }
 
 fn mode(recipe: &RecipeFlags) -> Outcome<Mode> {
