@@ -1,0 +1,44 @@
+"""Options and fixtures shared by the tests, which run against the installed package and `windlass` on PATH.
+
+pytest tests/python          # the default suite
+pytest tests/python --all    # also the tests marked `slow`
+"""
+
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+pytest.register_assert_rewrite("workspace")
+
+from workspace import Workspace  # noqa: E402, because assertions are rewritten on import
+
+os.environ.setdefault("KERAS_BACKEND", "torch")
+os.environ["FLWR_TELEMETRY_ENABLED"] = "0"
+# Tests run in parallel and their models are tiny, so more threads would only compete for cores.
+os.environ["OMP_NUM_THREADS"] = "1"
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--all", action="store_true", help="also run the tests marked `slow`")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "slow: a wide sweep that runs only with --all")
+    if shutil.which("windlass") is None:
+        raise pytest.UsageError("`windlass` is not on PATH\nhint: install the package with `pip install .`")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if not config.getoption("--all"):
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("slow")])
+        items[:] = [item for item in items if not item.get_closest_marker("slow")]
+
+
+@pytest.fixture
+def workspace(tmp_path: Path) -> Iterator[Workspace]:
+    """An empty directory to run commands in. Processes started there end with the test."""
+    with Workspace(tmp_path) as workspace:
+        yield workspace
