@@ -1,6 +1,6 @@
 //! The program `windlass-worker`: one computing process.
 
-#[path = "../mnist.rs"]
+#[path = "../evaluation/mnist.rs"]
 mod mnist;
 
 use std::path::PathBuf;

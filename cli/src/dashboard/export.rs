@@ -8,10 +8,10 @@ use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
 
 use super::log::RunLog;
-use crate::failure::{OrExit, Outcome};
-use crate::recipe;
-use crate::run_directory::{COORDINATOR_FILE, PLAN_FILE, TENSORBOARD_FILE};
-use crate::tensorboard::EventFile;
+use crate::config;
+use crate::error::{OrExit, Outcome};
+use crate::run_dir::tensorboard::EventFile;
+use crate::run_dir::{COORDINATOR_FILE, PLAN_FILE, TENSORBOARD_FILE};
 
 /// Writes the files that are missing, and returns how many.
 ///
@@ -25,7 +25,7 @@ pub(super) fn export(directories: &[PathBuf]) -> Outcome<usize> {
         if file.exists() || directory.join(COORDINATOR_FILE).exists() {
             continue;
         }
-        let plan = match recipe::read(&directory.join(PLAN_FILE)) {
+        let plan = match crate::run_dir::read_plan(&directory.join(PLAN_FILE)) {
             Ok(plan) => plan,
             Err(error) => {
                 tracing::warn!("left out: {}", error.sentence());
@@ -57,8 +57,8 @@ fn write(directory: &Path, plan: &Plan) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dataset::tests::plan_of_model;
-    use crate::run_directory::{EVENTS_FILE, SUMMARY_FILE};
+    use crate::run_dir::{EVENTS_FILE, SUMMARY_FILE};
+    use crate::testing::plan_of_model;
 
     #[test]
     fn a_run_without_a_file_gets_one_once() {

@@ -9,9 +9,9 @@ use parking_lot::Mutex;
 use windlass_common::wire::{Phase, Profile, Status, WorkerStatus};
 use windlass_worker::observer::{Observer, Seen};
 
-use crate::run_directory::COORDINATOR_FILE;
-use crate::run_discovery::RunAddress;
-use crate::show::pace::Pace;
+use crate::run_dir::COORDINATOR_FILE;
+use crate::run_dir::discovery::RunAddress;
+use crate::ui::pace::Pace;
 
 /// A run that nobody has looked at for so long is watched no more.
 const UNSEEN: Duration = Duration::from_secs(10);

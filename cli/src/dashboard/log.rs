@@ -10,8 +10,8 @@ use windlass_report::live::{LivePoint, Mark, Position};
 
 use super::files::{JsonFile, Tail};
 use super::rounds::Rounds;
-use crate::evaluator::Evaluation;
-use crate::run_directory::{EVALUATIONS_FILE, EVENTS_FILE, SUMMARY_FILE};
+use crate::evaluation::evaluator::Evaluation;
+use crate::run_dir::{EVALUATIONS_FILE, EVENTS_FILE, SUMMARY_FILE};
 
 /// The newest marks that are kept.
 const MARKS_MAX: usize = 100;

@@ -18,10 +18,10 @@ use std::path::Path;
 
 use windlass_common::exit::Exit;
 
-use crate::failure::{Failure, OrExit, Outcome};
-use crate::flags::DashboardFlags;
-use crate::run_directory::RUNS;
-use crate::signals::Interrupts;
+use crate::args::DashboardFlags;
+use crate::error::{Failure, OrExit, Outcome};
+use crate::launcher::signals::Interrupts;
+use crate::run_dir::RUNS;
 use access::Access;
 use site::Site;
 
@@ -40,7 +40,7 @@ pub(crate) async fn run(flags: DashboardFlags) -> Outcome<()> {
     }
     if flags.export {
         let written = export::export(&site::directories(&root))?;
-        return crate::print(&format!("{written} event files were missing and are written\n"));
+        return crate::ui::print(&format!("{written} event files were missing and are written\n"));
     }
     if let Some(file) = flags.trace {
         let writing = tokio::task::spawn_blocking(move || trace::write(&root, &file));
@@ -48,7 +48,7 @@ pub(crate) async fn run(flags: DashboardFlags) -> Outcome<()> {
     }
     let mut interrupts = Interrupts::listen()?;
     let address = begin(&root, flags.listen, flags.token).await?;
-    crate::print(&format!("{address}\n"))?;
+    crate::ui::print(&format!("{address}\n"))?;
     interrupts.next().await;
     Ok(())
 }

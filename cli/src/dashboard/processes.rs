@@ -9,7 +9,7 @@ use windlass_common::wire::{Profile, Source, Span, Status, Times, Wait, WorkerSt
 use windlass_report::live::{Breakdown, LiveShard, LiveSlice, LiveSpan, LiveWorker};
 
 use super::listener::Sample;
-use crate::figures::counted;
+use crate::ui::format::counted;
 
 /// About so many slices are listed: those of the first variables.
 const SLICES_MAX: usize = 1000;

@@ -22,7 +22,7 @@ use super::access::{Access, guard};
 use super::site::Site;
 use super::watched::Look;
 use super::{metrics, trace};
-use crate::kept_models;
+use crate::launcher::model_history;
 
 /// Time between two looks at a run whose page is open.
 const EVERY: Duration = Duration::from_millis(500);
@@ -124,7 +124,7 @@ async fn trace(State(site): Runs, Path(name): Path<String>) -> Answer {
 async fn model(State(site): Runs, Path((name, file)): Path<(String, String)>) -> Answer {
     // Only what is listed is served: the directory also holds private keys.
     let find =
-        move || kept_models::list(&site.directory(&name)?).into_iter().find(|model| model.name == file);
+        move || model_history::list(&site.directory(&name)?).into_iter().find(|model| model.name == file);
     let file = blocking(move || File::open(find()?.path).ok()).await?;
     let chunks = try_unfold(file, |file| async move {
         let mut chunk = Vec::with_capacity(CHUNK);

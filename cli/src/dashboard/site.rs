@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::watched::{Look, Watched, name_of};
-use crate::run_directory::PLAN_FILE;
+use crate::run_dir::PLAN_FILE;
 
 /// The newest runs of a folder that are listed.
 const RUNS_MAX: usize = 50;

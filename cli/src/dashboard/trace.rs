@@ -12,8 +12,8 @@ use windlass_report::live::LiveRun;
 
 use super::site::directories;
 use super::watched::{Look, Watched};
-use crate::failure::{Failure, OrExit, Outcome};
-use crate::shell;
+use crate::error::{Failure, OrExit, Outcome};
+use crate::ui::shell;
 
 /// How long the first spans of a run that is under way are waited for.
 const WITHIN: Duration = Duration::from_secs(5);
@@ -46,7 +46,7 @@ pub(super) fn write(root: &Path, file: &Path) -> Outcome<()> {
     };
     std::fs::write(file, of(&look).to_string())
         .or_fail(Exit::System, format!("could not write {}", file.display()))?;
-    crate::print(&format!(
+    crate::ui::print(&format!(
         "the last steps of {} are in {}; Perfetto opens it\n",
         shell::path(&directory),
         shell::path(file)

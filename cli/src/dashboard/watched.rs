@@ -14,10 +14,11 @@ use super::files::{JsonFile, Stamp, stamp};
 use super::listener::{Heard, Listener, Sample};
 use super::log::{History, RunLog};
 use super::processes;
-use crate::clients_file::{CLIENTS_FILE, ClientsFile, LISTED_MAX};
-use crate::evaluator::Evaluation;
-use crate::run_directory::{EVALUATIONS_FILE, EVENTS_FILE, MODEL_FILE, PLAN_FILE, SUMMARY_FILE};
-use crate::{kept_models, recipe};
+use crate::config;
+use crate::evaluation::evaluator::Evaluation;
+use crate::launcher::model_history;
+use crate::run_dir::clients_file::{CLIENTS_FILE, ClientsFile, LISTED_MAX};
+use crate::run_dir::{EVALUATIONS_FILE, EVENTS_FILE, MODEL_FILE, PLAN_FILE, SUMMARY_FILE};
 
 /// The newest models that are listed. Older ones can be downloaded all the same.
 const MODELS_MAX: usize = 100;
@@ -99,7 +100,7 @@ impl Files {
         Self {
             directory: directory.to_owned(),
             planned: stamp(&directory.join(PLAN_FILE)),
-            plan: recipe::read(&directory.join(PLAN_FILE)).map_err(|failure| failure.sentence()),
+            plan: crate::run_dir::read_plan(&directory.join(PLAN_FILE)).map_err(|failure| failure.sentence()),
             log: RunLog::new(directory),
             summary: JsonFile::new(directory.join(SUMMARY_FILE)),
             last: JsonFile::new(directory.join(STATUS_FILE)),
@@ -226,7 +227,7 @@ impl Look {
 
 fn models(directory: &Path, plan: &Plan, evaluations: &[Evaluation]) -> Vec<KeptModel> {
     let position = |e: &Evaluation| plan.goal().position(Step(e.step.unwrap_or(0)), Examples(e.examples));
-    let shown = |model: kept_models::ModelFile| {
+    let shown = |model: model_history::ModelFile| {
         let evaluation = match model.position {
             Some(at) => evaluations.binary_search_by_key(&at, position).ok().map(|found| &evaluations[found]),
             None if model.name == MODEL_FILE => evaluations.last(),
@@ -237,5 +238,5 @@ fn models(directory: &Path, plan: &Plan, evaluations: &[Evaluation]) -> Vec<Kept
         let accuracy = evaluation.and_then(|evaluation| evaluation.metrics.accuracy);
         Some(KeptModel { bytes: model.path.metadata().ok()?.len(), file: model.name, accuracy })
     };
-    kept_models::list(directory).into_iter().take(MODELS_MAX).filter_map(shown).collect()
+    model_history::list(directory).into_iter().take(MODELS_MAX).filter_map(shown).collect()
 }

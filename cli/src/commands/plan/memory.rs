@@ -1,0 +1,146 @@
+//! Estimates how much memory the processes of a run take at most, for the limits that schedulers set.
+
+use std::fmt;
+
+use windlass_common::codec::Codec;
+use windlass_common::exit::Exit;
+use windlass_common::ids::ShardId;
+use windlass_common::plan::{Every, Mode, Plan};
+use windlass_ps::{SNAPSHOT_BYTES, SNAPSHOTS_MAX, SNAPSHOTS_MIN};
+
+use crate::error::{OrExit, Outcome};
+use crate::ui::format::bytes;
+
+/// The program itself, its threads and batches.
+const PROGRAM: u64 = 24 << 20;
+/// The buffers of a connection.
+const CONNECTION: u64 = 256 << 10;
+
+/// The most memory that each process of a run takes, in bytes.
+///
+/// It is counted in models, which are 4 bytes per parameter; docs/operations.md has the same table.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Memory {
+    /// The server with the largest share of the model.
+    pub(crate) server: u64,
+    pub(crate) worker: u64,
+    /// The program that starts the others and evaluates the model.
+    pub(crate) launcher: u64,
+    /// Whether the size of the data is known, which each worker has in memory.
+    knows_data: bool,
+}
+
+impl Memory {
+    /// The estimate for a plan, with the size of its training and test data in memory; 0 if that is not known.
+    ///
+    /// # Errors
+    /// If the plan's model cannot be placed.
+    pub(crate) fn of(plan: &Plan, (train, test): (u64, u64)) -> Outcome<Self> {
+        let placement = plan.placement().or_exit(Exit::Usage)?;
+        let (mut on_servers, cluster) = (vec![0; plan.cluster.servers as usize], &plan.cluster);
+        for shard in (0..placement.shards()).map(ShardId) {
+            on_servers[cluster.server_of(shard).index()] += 4 * placement.values_of(shard);
+        }
+        let share = on_servers.into_iter().max().unwrap_or_default();
+        let model = 4 * plan.layout().or_exit(Exit::Usage)?.total();
+        let workers = u64::from(cluster.workers_max());
+        let copies = 1 + u64::from(cluster.replicas);
+        Ok(Self {
+            server: PROGRAM + CONNECTION * workers + copies * share * on_server(plan, model),
+            worker: PROGRAM + CONNECTION * u64::from(cluster.servers) + train + model * on_worker(plan),
+            launcher: PROGRAM + train + test + 3 * model,
+            knows_data: train > 0,
+        })
+    }
+}
+
+/// How many times a server may hold its share of the model.
+fn on_server(plan: &Plan, model: u64) -> u64 {
+    let state = plan.optimizer.state_vectors() as u64;
+    let is_kept = plan.checkpoints.every != Every::Never;
+    let values = if is_kept { 3 + 2 * state } else { 2 + state };
+    let residuals = if is_kept { plan.residuals_max() } else { 0 };
+    // Each worker may be sending a push.
+    let workers = u64::from(plan.cluster.workers_max() * plan.mode.in_flight());
+    let pushes = match &plan.mode {
+        Mode::Sync { .. } => workers,
+        Mode::Fedavg(fedavg) => fedavg.asked.into(),
+        Mode::Softsync { buffer, .. } | Mode::Fedbuff { buffer, .. } => workers + u64::from(*buffer),
+        // Versions that are replaced while workers are still sent them; for some rules also the version that
+        // each worker has.
+        Mode::Fedasync { .. } => 2 * workers + 2,
+        Mode::Async { .. } | Mode::Ssp { .. } if plan.mode.compensation().is_some() => 2 * workers + 2,
+        Mode::Async { .. } | Mode::Ssp { .. } => workers + 2,
+    };
+    let pulls = if let Codec::TopK { .. } | Codec::Int4 = plan.codecs.pull { 3 } else { 0 };
+    let room = (SNAPSHOT_BYTES / model.max(1)).clamp(SNAPSHOTS_MIN, SNAPSHOTS_MAX);
+    let evaluations = (plan.goal().total() / plan.training.evaluate_every.max(1) + 1).min(room);
+    values + residuals + pushes + pulls + evaluations
+}
+
+/// How many times a worker may hold the model.
+fn on_worker(plan: &Plan) -> u64 {
+    let workers = u64::from(plan.cluster.workers);
+    let values = match plan.mode.local() {
+        Some(_) => 3,
+        // Each twice, since gradients stay until all of their bytes have arrived, which takes longer on a busy machine.
+        None if plan.mode.in_flight() > 1 => 2 * 4,
+        // A gradient is sent, and the next values come, in parts.
+        None if plan.training.overlap => 2 * 5,
+        None => 2 * 2,
+    };
+    let residuals = match &plan.mode {
+        _ if !plan.codecs.push.is_biased() => 0,
+        Mode::Fedavg(fedavg) => 2 * u64::from(fedavg.asked).div_ceil(workers) + 2,
+        mode if mode.local().is_some() => u64::from(plan.clients.count).div_ceil(workers) + 2,
+        _ => 3,
+    };
+    values + residuals
+}
+
+impl fmt::Display for Memory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let data = if self.knows_data { "" } else { " and its data" };
+        write!(
+            f,
+            "memory, at most: {} for each server, {}{data} for each worker, {} for the program that starts them; the first \
+             machine of windlass join has all three: {}{data}",
+            bytes(self.server as f64),
+            bytes(self.worker as f64),
+            bytes(self.launcher as f64),
+            bytes((self.server + self.worker + self.launcher) as f64)
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use windlass_common::optimizer::Optimizer;
+
+    use super::*;
+    use crate::testing::plan_of_model;
+
+    #[test]
+    fn it_grows_with_what_is_held() {
+        let plan = plan_of_model("2nn", 2, 1);
+        let of = |plan: &Plan| Memory::of(plan, (47 << 20, 8 << 20)).unwrap();
+        let usual = of(&plan);
+        let share = 4 * 199_210 / 2;
+        let more = |change: &dyn Fn(&mut Plan)| {
+            let mut plan = plan.clone();
+            change(&mut plan);
+            ((of(&plan).server - usual.server) as f64 / f64::from(share)).round()
+        };
+        let adam = "adam".parse::<Optimizer>().unwrap();
+        assert_eq!(more(&|plan| plan.optimizer = adam), 2.0);
+        assert_eq!(more(&|plan| plan.checkpoints.every = Every::Steps(9)), 1.0);
+        assert_eq!(
+            more(&|plan| (plan.optimizer, plan.checkpoints.every) = (adam, Every::Steps(9))),
+            5.0,
+            "the state is copied with the values"
+        );
+        assert!(usual.worker > 47 << 20);
+        let unknown = Memory::of(&plan, (0, 0)).unwrap().to_string();
+        assert!(unknown.contains(" and its data for each worker"), "{unknown}");
+    }
+}

@@ -1,0 +1,6 @@
+//! Evaluates models on test data, while a run trains and afterwards.
+
+pub(crate) mod dataset;
+pub(crate) mod evaluator;
+pub(crate) mod mnist;
+pub(crate) mod scorer;

@@ -1,0 +1,66 @@
+//! Follows a checkpoint that was asked for until it is complete or has failed.
+
+use windlass_common::wire::{CheckpointStatus, Checkpointed};
+
+use crate::ui::format::grouped;
+
+/// The newest checkpoint and the number of failures when another checkpoint was asked for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct CheckpointRequest {
+    newest: Option<u64>,
+    failed: u64,
+}
+
+impl CheckpointRequest {
+    /// To be called when a checkpoint is asked for.
+    pub(crate) fn now(status: &CheckpointStatus) -> Self {
+        Self { newest: status.newest.map(|c| c.number), failed: status.failed }
+    }
+
+    /// The checkpoint that was written, or why it failed. `None` while neither is known.
+    pub(crate) fn outcome(self, status: &CheckpointStatus) -> Option<Result<Checkpointed, String>> {
+        if let Some(newest) = status.newest.filter(|c| Some(c.number) > self.newest) {
+            return Some(Ok(newest));
+        }
+        (status.failed > self.failed).then(|| Err(status.failure.clone()))
+    }
+}
+
+/// What a checkpoint holds, in words.
+pub(crate) fn holds(checkpoint: &Checkpointed) -> String {
+    let Checkpointed { number, examples, rounds, .. } = checkpoint;
+    let rounds = match rounds {
+        0 => String::new(),
+        1 => ", 1 round".to_owned(),
+        _ => format!(", {} rounds", grouped(*rounds)),
+    };
+    format!("checkpoint {number}: {} examples{rounds}", grouped(examples.0))
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+    use crate::testing::kept;
+
+    #[test]
+    fn a_newer_one_or_a_new_failure_is_the_outcome() {
+        let mut status = CheckpointStatus::default();
+        let asked = CheckpointRequest::now(&status);
+        assert_eq!(asked.outcome(&status), None);
+        (status.failed, status.failure) = (1, "the disk is full".into());
+        assert_eq!(asked.outcome(&status), Some(Err("the disk is full".into())));
+        let again = CheckpointRequest::now(&status);
+        assert_eq!(again.outcome(&status), None, "what had failed before is not what was asked for");
+        status.newest = Some(kept(2, 640));
+        assert_eq!(again.outcome(&status), Some(Ok(kept(2, 640))));
+        assert_eq!(CheckpointRequest::now(&status).outcome(&status), None);
+    }
+
+    #[test]
+    fn what_it_holds_is_said() {
+        assert_eq!(holds(&kept(3, 76_800)), "checkpoint 3: 76,800 examples");
+        let rounds = Checkpointed { rounds: 12, ..kept(3, 76_800) };
+        assert_eq!(holds(&rounds), "checkpoint 3: 76,800 examples, 12 rounds");
+    }
+}

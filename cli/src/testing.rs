@@ -1,0 +1,87 @@
+//! Builds the plans and statuses that unit tests start from.
+
+use windlass_common::ids::{Examples, MembershipVersion};
+use windlass_common::optimizer::Optimizer;
+use windlass_common::plan::{
+    Clients, Cluster, Data, FORMAT, LEASE_S, Membership, Mode, Model, Plan, STALL_DEADLINE_S, Training,
+};
+use windlass_common::wire::{CheckpointStatus, Checkpointed, Meter, Phase, Status};
+use windlass_worker::models::by_name;
+
+/// A valid plan for tests.
+pub(crate) fn plan_of_model(model: &str, servers: u32, shards_per_server: u32) -> Plan {
+    let plan = Plan {
+        format: FORMAT,
+        name: "run".into(),
+        seed: 1,
+        mode: Mode::Sync { backup: 0 },
+        cluster: Cluster {
+            servers,
+            shards_per_server,
+            replicas: 0,
+            workers: 2,
+            membership: Membership::Fixed,
+            join_deadline_s: 60,
+            rejoin_deadline_s: 30,
+            lease_s: LEASE_S,
+            stall_deadline_s: STALL_DEADLINE_S,
+        },
+        clients: Clients::one_per_worker(2),
+        log: Default::default(),
+        heterogeneity: Default::default(),
+        training: Training {
+            batch: 64,
+            passes: 8.0,
+            compute_threads: 1,
+            interval: None,
+            evaluate_every: 600,
+            overlap: true,
+        },
+        codecs: Default::default(),
+        optimizer: Optimizer::default(),
+        schedule: Default::default(),
+        checkpoints: Default::default(),
+        data: Data {
+            path: "nowhere".into(),
+            label_column: "label".into(),
+            validation: 0,
+            train_examples: 600,
+            fingerprint: "0".into(),
+            schema: Default::default(),
+        },
+        model: Model::new(model, by_name(model).unwrap().variables()),
+    };
+    plan.check().unwrap();
+    plan
+}
+
+/// A status in training; 100 examples are a step, and each example is 4 bytes on the wire.
+pub(crate) fn status(examples: u64, target: u64) -> Status {
+    Status {
+        phase: Phase::Training,
+        membership: MembershipVersion(1),
+        examples: Examples(examples),
+        examples_target: Examples(target),
+        rounds: 0,
+        rounds_target: 0,
+        steps: examples / 100,
+        pushes: examples / 100,
+        loss: Some(0.25),
+        first_applied_us: None,
+        placement: Vec::new(),
+        checkpoints: CheckpointStatus::default(),
+        meter: Meter { wire_up: examples * 3, wire_down: examples, ..Meter::default() },
+        workers: Vec::new(),
+        shards: Vec::new(),
+        blocked: Vec::new(),
+        advice: Vec::new(),
+        waiting: String::new(),
+        unwritten: String::new(),
+        metrics: Vec::new(),
+        repeats: false,
+    }
+}
+
+pub(crate) fn kept(number: u64, examples: u64) -> Checkpointed {
+    Checkpointed { number, at_us: 5, examples: Examples(examples), rounds: 0 }
+}
