@@ -12,13 +12,11 @@ mod run_dir;
 mod testing;
 mod ui;
 
-use std::io::Write;
 use std::process::ExitCode;
 use std::time::SystemTime;
 
 use windlass_process::readable;
 
-use crate::error::Failure;
 use crate::ui::remark;
 
 fn main() -> ExitCode {
@@ -27,13 +25,7 @@ fn main() -> ExitCode {
     windlass_process::start_log("warn");
     evaluation::mnist::provide();
     windlass_process::allow_open_files();
-    match commands::run(cli.command, began) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            complain(&failure);
-            ExitCode::from(failure.exit.code())
-        }
-    }
+    windlass_process::report(commands::run(cli.command, began))
 }
 
 /// Says what is wrong with the flags, or gives the help that was asked for.
@@ -45,18 +37,4 @@ fn refuse(error: &clap::Error) -> ! {
     }
     remark(shown.trim_end());
     std::process::exit(error.exit_code())
-}
-
-/// Prints why a command failed. If standard error cannot be written, that cannot be reported either.
-fn complain(failure: &Failure) {
-    let mut stderr = std::io::stderr().lock();
-    let _ = writeln!(
-        stderr,
-        "error: {}{}",
-        readable(&failure.sentence()),
-        windlass_process::advice(&failure.error)
-    );
-    for line in &failure.details {
-        let _ = writeln!(stderr, "    {line}");
-    }
 }

@@ -26,6 +26,16 @@ impl Exit {
     }
 }
 
+/// The failures that programs treat differently from the rest, whatever their message says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FailureKind {
+    /// The loss became NaN or infinite.
+    Diverged,
+    /// The run was stopped at its time limit.
+    TimedOut,
+}
+
 /// The text for `--help`: every code with its meaning.
 pub const HELP: &str = "Exit codes: 0 done; 2 wrong flag; 3 a file is missing, damaged or does not fit; 4 an address cannot \
 be bound or reached; 5 the run could not go on; 6 this machine failed (disk, process); 130 interrupted.";

@@ -5,6 +5,7 @@
 
 pub mod codec;
 pub mod cohort;
+pub mod duration;
 pub mod exit;
 pub mod ids;
 pub mod kernels;

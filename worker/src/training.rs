@@ -264,5 +264,5 @@ fn prepare(
 }
 
 pub(crate) fn failure(error: ClientError) -> Failure {
-    Failure { exit: error.exit(), error: error.into() }
+    Failure::of(error.exit(), error)
 }

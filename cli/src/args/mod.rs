@@ -22,15 +22,15 @@ use windlass_common::exit;
 use crate::commands::compare::ModeSpec;
 pub(crate) use checkpoint::{CheckpointCommand, CheckpointFlags, ExportFlags, VerifyFlags};
 pub(crate) use compare::{CompareFlags, ModeRate, Paper, ReproduceFlags, Rows};
-pub(crate) use config::{
-    BatchFlag, Bound, MembershipFlag, ModeName, OwnVariable, RateFlag, RecipeFlags, SourceFlags,
-};
 pub(crate) use dashboard::DashboardFlags;
 pub(crate) use federated::{HostingName, StragglerWorkName, Time, WeightsName};
 pub(crate) use flower::FlowerFlags;
 pub(crate) use join::JoinFlags;
 use keeping::excluded_by_resume;
 pub(crate) use keeping::{Changes, KeepingFlags};
+pub(crate) use recipe::{
+    BatchFlag, Bound, MembershipFlag, ModeName, OwnVariable, RateFlag, RecipeFlags, SourceFlags,
+};
 pub(crate) use table::ScaleFlag;
 
 /// Trains models on sharded parameter servers over QUIC.

@@ -98,7 +98,7 @@ fn main() -> ExitCode {
 
 fn run(flags: Flags) -> Result<(), Failure> {
     let identity = Identity::given(flags.identity.as_deref());
-    let identity = identity.map_err(|error| Failure { exit: error.exit(), error: error.into() })?;
+    let identity = identity.map_err(|error| Failure::of(error.exit(), error))?;
     let is_first = identity.role() == Role::Server(ServerId(0));
     let mut advertise = flags.advertise;
     let part = match (flags.plan, flags.coordinator) {

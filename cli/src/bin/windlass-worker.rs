@@ -53,7 +53,7 @@ fn main() -> ExitCode {
 
 fn run(flags: Flags) -> Result<(), Failure> {
     let identity = Identity::given(flags.identity.as_deref());
-    let identity = identity.map_err(|error| Failure { exit: error.exit(), error: error.into() })?;
+    let identity = identity.map_err(|error| Failure::of(error.exit(), error))?;
     let connect_deadline = Duration::from_secs(flags.connect_deadline);
     let join = JoinOptions {
         coordinator: flags.coordinator,

@@ -7,7 +7,6 @@ use windlass_common::plan::Plan;
 use windlass_worker::models::Score;
 
 use crate::args::EvalFlags;
-use crate::config;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::dataset;
 use crate::evaluation::scorer::{self, Scorer};

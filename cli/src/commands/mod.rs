@@ -5,6 +5,7 @@ pub(crate) mod checkpoint;
 pub(crate) mod compare;
 pub(crate) mod drain;
 pub(crate) mod eval;
+pub(crate) mod identities;
 pub(crate) mod join;
 pub(crate) mod plan;
 pub(crate) mod predict;
@@ -19,7 +20,7 @@ use windlass_common::exit::Exit;
 use crate::args::{BenchCommand, BenchFlags, Command};
 use crate::dashboard;
 use crate::error::{OrExit, Outcome};
-use crate::launcher::{identities, train};
+use crate::launcher::train;
 
 /// Runs a subcommand of a program that started at `began`.
 pub(crate) fn run(command: Command, began: SystemTime) -> Outcome<()> {

@@ -8,12 +8,12 @@ use windlass_common::wire::Stop;
 use windlass_worker::observer::{Observer, Seen};
 
 use crate::args::WatchFlags;
-use crate::error::{Failure, OrExit, Outcome};
+use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::evaluation::dataset;
-use crate::evaluation::evaluator::{Evaluator, Judge, Scored};
-use crate::launcher::signals::{Interrupts, interrupted};
+use crate::evaluation::evaluator::{EvalBackend, Evaluator, Scored};
+use crate::launcher::signals::Interrupts;
 use crate::run_dir::discovery::RunAddress;
-use crate::ui::progress::Show;
+use crate::ui::progress::ProgressReporter;
 
 /// Shows a run until it ends.
 ///
@@ -31,7 +31,7 @@ pub(crate) async fn run(flags: WatchFlags) -> Outcome<()> {
 }
 
 async fn watch(flags: &WatchFlags, view: &RunAddress) -> Outcome<()> {
-    let mut show = Show::new(flags.quiet);
+    let mut show = ProgressReporter::new(flags.quiet);
     show.step(&format!("waiting for the servers of the run at {}", view.coordinator));
     let within = Duration::from_secs(flags.connect_deadline);
     let connected = Observer::connect(&view.coordinator, &view.identity, within).await;
@@ -48,7 +48,7 @@ async fn watch(flags: &WatchFlags, view: &RunAddress) -> Outcome<()> {
             let (plan_there, data) = (plan.clone(), data.clone());
             let loading = tokio::task::spawn_blocking(move || dataset::of_plan(&plan_there, Some(&data)));
             let scorer = loading.await.or_fail(Exit::System, "the data could not be loaded")??;
-            Some(Evaluator::start(Judge::Model(Arc::new(scorer)), plan.clone(), reader, 0)?)
+            Some(Evaluator::start(EvalBackend::Model(Arc::new(scorer)), plan.clone(), reader, 0)?)
         }
     };
     let stop = loop {

@@ -18,7 +18,7 @@ fn plan(flags: &[&str]) -> Outcome<Plan> {
 fn refusal(flags: &[&str]) -> String {
     let failure = plan(flags).unwrap_err();
     assert_eq!(failure.exit, Exit::Usage);
-    failure.sentence()
+    failure.message()
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn compensation_is_a_number_of_async_and_ssp() {
     assert_eq!(Plan::parse(&ssp.to_text()).unwrap(), ssp);
     assert_eq!(with("async", "0").unwrap().mode.compensation(), None);
     for lambda in ["-1", "nan", "inf", "1e39"] {
-        let sentence = with("async", lambda).unwrap_err().sentence();
+        let sentence = with("async", lambda).unwrap_err().message();
         assert!(sentence.starts_with("--compensate is"), "{sentence}");
         assert!(sentence.contains("a finite number from 0 on"), "{sentence}");
     }
@@ -103,7 +103,7 @@ fn compensation_is_a_number_of_async_and_ssp() {
         plan(&flags.iter().chain(more).copied().collect::<Vec<_>>())
     };
     assert!(many("256", &["--compensate", "1"]).is_ok() && many("257", &[]).is_ok());
-    let sentence = many("257", &["--compensate", "1"]).unwrap_err().sentence();
+    let sentence = many("257", &["--compensate", "1"]).unwrap_err().message();
     assert!(sentence.contains("each shard keeps a version for each of them, 256 at most"), "{sentence}");
 }
 
@@ -118,7 +118,7 @@ fn two_gradients_are_in_flight_in_async_and_ssp() {
     assert_eq!(ssp.mode, Mode::Ssp { staleness: Some(1), scaling, compensation, in_flight });
     assert_eq!(with(&["--mode", "ssp", "--staleness", "inf"]).unwrap().mode.in_flight(), 2);
     assert_eq!(plan(&["--mode", "async", "--in-flight", "1"]).unwrap(), plan(&["--mode", "async"]).unwrap());
-    let sentence = with(&["--mode", "ssp", "--staleness", "0"]).unwrap_err().sentence();
+    let sentence = with(&["--mode", "ssp", "--staleness", "0"]).unwrap_err().message();
     assert_eq!(
         sentence,
         "--in-flight is 2; in ssp it takes a bound of 1 at least: --staleness 1, or --in-flight 1"
@@ -167,7 +167,7 @@ fn what_is_out_of_range_is_named_by_its_flag() {
     assert!(refusal(&["--rate", "0"]).contains("its peak must lie between"));
     assert!(refusal(&["--warm-up", "1"]).contains("warm-up"));
     let failure = prepare(&source(&["--name", "a/b"]), "a/b").unwrap_err();
-    assert!(failure.sentence().starts_with("--name is"), "{}", failure.sentence());
+    assert!(failure.message().starts_with("--name is"), "{}", failure.message());
 }
 
 #[test]

@@ -8,7 +8,6 @@ use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
 
 use super::log::RunLog;
-use crate::config;
 use crate::error::{OrExit, Outcome};
 use crate::run_dir::tensorboard::EventFile;
 use crate::run_dir::{COORDINATOR_FILE, PLAN_FILE, TENSORBOARD_FILE};
@@ -28,7 +27,7 @@ pub(super) fn export(directories: &[PathBuf]) -> Outcome<usize> {
         let plan = match crate::run_dir::read_plan(&directory.join(PLAN_FILE)) {
             Ok(plan) => plan,
             Err(error) => {
-                tracing::warn!("left out: {}", error.sentence());
+                tracing::warn!("left out: {}", error.message());
                 continue;
             }
         };

@@ -14,7 +14,6 @@ use super::files::{JsonFile, Stamp, stamp};
 use super::listener::{Heard, Listener, Sample};
 use super::log::{History, RunLog};
 use super::processes;
-use crate::config;
 use crate::evaluation::evaluator::Evaluation;
 use crate::launcher::model_history;
 use crate::run_dir::clients_file::{CLIENTS_FILE, ClientsFile, LISTED_MAX};
@@ -100,7 +99,7 @@ impl Files {
         Self {
             directory: directory.to_owned(),
             planned: stamp(&directory.join(PLAN_FILE)),
-            plan: crate::run_dir::read_plan(&directory.join(PLAN_FILE)).map_err(|failure| failure.sentence()),
+            plan: crate::run_dir::read_plan(&directory.join(PLAN_FILE)).map_err(|failure| failure.message()),
             log: RunLog::new(directory),
             summary: JsonFile::new(directory.join(SUMMARY_FILE)),
             last: JsonFile::new(directory.join(STATUS_FILE)),

@@ -247,7 +247,7 @@ mod tests {
 
     #[test]
     fn data_that_is_gone_is_said_with_the_way_out() {
-        let sentence = of_plan(&plan_of_model("softmax", 1, 1), None).unwrap_err().sentence();
+        let sentence = of_plan(&plan_of_model("softmax", 1, 1), None).unwrap_err().message();
         assert_eq!(
             sentence,
             "the plan says that the data is in nowhere, and there is nothing; name the place with --data"
@@ -262,15 +262,15 @@ mod tests {
         }
         let mut plan = plan_of_model("mlp:2-2", 1, 1);
         let failure = of_plan(&plan, Some(folder.path())).unwrap_err();
-        assert!(failure.sentence().contains("is not that of the plan"), "{}", failure.sentence());
+        assert!(failure.message().contains("is not that of the plan"), "{}", failure.message());
         let (_, same) = of_plan_on_any(&plan, Some(folder.path())).unwrap();
         assert!(!same);
         let loaded = load(folder.path(), &plan).unwrap();
         plan.data.fingerprint = format!("{:016x}", loaded.fingerprint());
         of_plan(&plan, Some(folder.path())).unwrap();
         plan.model = plan_of_model("mlp:3-2", 1, 1).model;
-        assert!(of_plan(&plan, Some(folder.path())).unwrap_err().sentence().contains("takes 3 features"));
+        assert!(of_plan(&plan, Some(folder.path())).unwrap_err().message().contains("takes 3 features"));
         plan.model.variables.pop();
-        assert!(of_plan(&plan, Some(folder.path())).unwrap_err().sentence().contains("other variables"));
+        assert!(of_plan(&plan, Some(folder.path())).unwrap_err().message().contains("other variables"));
     }
 }

@@ -56,14 +56,14 @@ impl From<&Score> for Metrics {
 
 /// Whoever scores the values of a model.
 #[derive(Clone, Debug)]
-pub(crate) enum Judge {
+pub(crate) enum EvalBackend {
     /// A built-in model, on its test data.
     Model(Arc<Scorer>),
     /// A script, by a function of its own.
     Script(ScriptEvaluator),
 }
 
-impl Judge {
+impl EvalBackend {
     /// Waits for the score of these values. Not to be called on the runtime.
     ///
     /// # Errors
@@ -165,7 +165,12 @@ impl Evaluator {
     ///
     /// # Errors
     /// If the system gives no thread.
-    pub(crate) fn start(judge: Judge, plan: Plan, mut reader: SnapshotReader, first: u64) -> Outcome<Self> {
+    pub(crate) fn start(
+        judge: EvalBackend,
+        plan: Plan,
+        mut reader: SnapshotReader,
+        first: u64,
+    ) -> Outcome<Self> {
         let handle = Handle::current();
         // Each message is an evaluation point, which takes a while to reach and to compute, so the channel
         // needs no bound.

@@ -21,7 +21,7 @@ pub(crate) struct Scorer {
 
 impl fmt::Debug for Scorer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Judge {{ model: {}, examples: {} }}", self.model, self.test.len())
+        write!(f, "EvalBackend {{ model: {}, examples: {} }}", self.model, self.test.len())
     }
 }
 

@@ -91,7 +91,7 @@ async fn follow(mut reader: SnapshotReader, plan: &Plan, folder: &Path) -> bool 
                 if let (Err(failure), false) = (&written, has_failed) {
                     tracing::warn!(
                         "the training goes on, and its models are not kept: {}",
-                        failure.sentence()
+                        failure.message()
                     );
                 }
                 (point, has_failed) = (point + 1, written.is_err());

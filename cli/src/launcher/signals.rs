@@ -3,7 +3,7 @@
 use windlass_common::exit::Exit;
 use windlass_process::EndRequests;
 
-use crate::error::{Failure, OrExit, Outcome};
+use crate::error::{OrExit, Outcome};
 
 /// The signals that ask the program to end.
 pub(crate) struct Interrupts(EndRequests);
@@ -21,9 +21,4 @@ impl Interrupts {
     pub(crate) async fn next(&mut self) {
         self.0.next().await;
     }
-}
-
-/// The failure of a command that was interrupted.
-pub(crate) fn interrupted() -> Failure {
-    Failure::new(Exit::Interrupted, "interrupted")
 }

@@ -32,6 +32,6 @@ pub(crate) fn write(directory: &Path, scorer: &Scorer) {
     };
     let text = serde_json::to_string(&file).expect("texts and numbers can be written as JSON");
     if let Err(failure) = write_whole(directory, CLIENTS_FILE, &text) {
-        tracing::warn!("the dashboard will not show the classes of clients: {}", failure.sentence());
+        tracing::warn!("the dashboard will not show the classes of clients: {}", failure.message());
     }
 }

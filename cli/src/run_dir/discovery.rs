@@ -112,8 +112,7 @@ impl RunAddress {
 
 fn observer(file: Option<&Path>) -> Outcome<Identity> {
     let identity = Identity::given(file);
-    let identity =
-        identity.map_err(|error| Failure { exit: error.exit(), error: error.into(), details: vec![] })?;
+    let identity = identity.map_err(|error| Failure::of(error.exit(), error))?;
     if identity.role() != Role::Observer {
         let given = file.map_or(IDENTITY_VARIABLE.into(), |file| format!("--identity {}", file.display()));
         let sentence = format!(
@@ -140,7 +139,7 @@ mod tests {
         let run = folder.path().to_str().unwrap();
         let failure = RunAddress::of(run, None).unwrap_err();
         assert_eq!(failure.exit, Exit::Input);
-        assert!(failure.sentence().contains("is not under way"), "{}", failure.sentence());
+        assert!(failure.message().contains("is not under way"), "{}", failure.message());
         let authority = RunAuthority::new("run").unwrap();
         let discovery =
             RunDiscovery::open(folder.path(), "127.0.0.1:7171", &authority.issue(Role::Observer).unwrap())
@@ -161,13 +160,13 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("id.pem");
         let of = |address, identity: Option<&Path>| RunAddress::of(address, identity).unwrap_err();
-        assert!(of("nowhere", None).sentence().contains("neither the directory of a run nor HOST:PORT"));
+        assert!(of("nowhere", None).message().contains("neither the directory of a run nor HOST:PORT"));
         let failure = of("host0:7171", None);
-        assert!(failure.exit == Exit::Usage && failure.sentence().contains("add --identity FILE"));
+        assert!(failure.exit == Exit::Usage && failure.message().contains("add --identity FILE"));
         assert_eq!(of("host0:7171", Some(&file)).exit, Exit::Input);
         RunAuthority::new("run").unwrap().issue(Role::Worker(WorkerId(0))).unwrap().save(&file).unwrap();
         let failure = of("host0:7171", Some(&file));
         assert_eq!(failure.exit, Exit::Usage);
-        assert!(failure.sentence().contains("is that of worker-0"), "{}", failure.sentence());
+        assert!(failure.message().contains("is that of worker-0"), "{}", failure.message());
     }
 }

@@ -178,7 +178,7 @@ mod tests {
         fs::write(path.join(EVENTS_FILE), "").unwrap();
         let failure = place.claim().unwrap_err();
         assert_eq!(failure.exit, Exit::Usage);
-        assert!(failure.sentence().contains("holds a run already (events.jsonl)"));
+        assert!(failure.message().contains("holds a run already (events.jsonl)"));
     }
 
     #[test]

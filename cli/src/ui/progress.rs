@@ -16,7 +16,7 @@ use crate::ui::format::{bytes, grouped, percent, time};
 const LINE_EVERY: Duration = Duration::from_secs(2);
 
 /// The display of a run's progress.
-pub(crate) struct Show {
+pub(crate) struct ProgressReporter {
     medium: Medium,
     began: Instant,
     examples_per_pass: u64,
@@ -38,7 +38,7 @@ enum Medium {
     Nothing,
 }
 
-impl Show {
+impl ProgressReporter {
     /// Shows nothing if `quiet`, else a bar where standard error is a terminal and lines where it is not.
     pub(crate) fn new(quiet: bool) -> Self {
         let medium = match quiet {
@@ -264,8 +264,8 @@ mod tests {
 
     #[test]
     fn a_line_says_how_the_run_stands() {
-        let mut show = Show { examples_per_pass: 1000, ..Show::new(true) };
-        let parts = |show: &Show, status: &Status| {
+        let mut show = ProgressReporter { examples_per_pass: 1000, ..ProgressReporter::new(true) };
+        let parts = |show: &ProgressReporter, status: &Status| {
             let (progress, figures) = show.parts(status);
             format!("{progress}; {figures}")
         };
@@ -284,7 +284,7 @@ mod tests {
 
     #[test]
     fn what_cannot_be_written_is_said_once() {
-        let (mut show, mut now) = (Show::new(true), status(250, 2000));
+        let (mut show, mut now) = (ProgressReporter::new(true), status(250, 2000));
         assert!(show.warnings(&now).is_empty());
         now.checkpoints.failure = "checkpoint 1 could not be kept: no space".into();
         let said = "checkpoint 1 could not be kept: no space; the training goes on, and the next checkpoint is tried";

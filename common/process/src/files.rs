@@ -12,15 +12,15 @@ pub fn allow_open_files() {
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
 }
 
-/// What to do about an error, as the end of its sentence: empty unless too many files are open.
-pub fn advice(error: &anyhow::Error) -> String {
+/// A hint if the error is that too many files are open.
+pub(crate) fn open_files_hint(error: &anyhow::Error) -> Option<String> {
     let is_it = |cause: &std::io::Error| Errno::from_io_error(cause) == Some(Errno::MFILE);
     match getrlimit(Resource::Nofile).maximum {
-        Some(most) if error.chain().filter_map(|cause| cause.downcast_ref()).any(is_it) => format!(
-            "; a process may have {most} here: let an administrator raise that (`nofile` in \
+        Some(most) if error.chain().filter_map(|cause| cause.downcast_ref()).any(is_it) => Some(format!(
+            "a process may have {most} open files here; ask an administrator to raise the limit (`nofile` in \
              /etc/security/limits.conf, `LimitNOFILE=` of a systemd unit, `--ulimit nofile=` of a container)"
-        ),
-        _ => String::new(),
+        )),
+        _ => None,
     }
 }
 
@@ -37,9 +37,9 @@ mod tests {
         assert_eq!(current, maximum);
         let failed = |errno: Errno| {
             let result: Result<(), std::io::Error> = Err(errno.into());
-            advice(&result.context("could not start worker 200").unwrap_err())
+            open_files_hint(&result.context("could not start worker 200").unwrap_err())
         };
-        assert!(failed(Errno::MFILE).contains(&format!("may have {} here", maximum.unwrap())));
-        assert_eq!(failed(Errno::NOENT), "");
+        assert!(failed(Errno::MFILE).unwrap().contains(&format!("may have {} open files", maximum.unwrap())));
+        assert_eq!(failed(Errno::NOENT), None);
     }
 }

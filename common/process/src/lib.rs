@@ -3,13 +3,14 @@
 
 mod clock;
 mod end_requests;
+mod failure;
 mod files;
 mod listen;
 mod memory;
 mod message;
 mod scheduling;
 
-use std::io::{IsTerminal, Read};
+use std::io::{IsTerminal, Read, Write};
 use std::process::ExitCode;
 
 use tracing_subscriber::filter::{LevelFilter, Targets};
@@ -19,7 +20,8 @@ use windlass_common::exit::Exit;
 
 pub use clock::unix_us;
 pub use end_requests::EndRequests;
-pub use files::{advice, allow_open_files};
+pub use failure::{Failure, OrExit, with_hint_lines};
+pub use files::allow_open_files;
 pub use listen::listen_address;
 pub use memory::memory_variables;
 pub use message::readable;
@@ -35,31 +37,6 @@ pub fn settle() {
 
 /// The environment variable that sets what is logged, such as `debug` or `windlass_ps=debug,info`.
 pub const LOG_VARIABLE: &str = "WINDLASS_LOG";
-
-/// Why a program failed: a sentence, and the exit code for the shell.
-#[derive(Debug, thiserror::Error)]
-#[error("{error:#}")]
-pub struct Failure {
-    /// The exit code.
-    pub exit: Exit,
-    /// The sentence, with its causes.
-    pub error: anyhow::Error,
-}
-
-/// Gives an error the exit code that the program ends with.
-pub trait OrExit<T> {
-    /// The value, or a failure with this exit code.
-    ///
-    /// # Errors
-    /// If it is an error.
-    fn or_exit(self, exit: Exit) -> Result<T, Failure>;
-}
-
-impl<T, E: Into<anyhow::Error>> OrExit<T> for Result<T, E> {
-    fn or_exit(self, exit: Exit) -> Result<T, Failure> {
-        self.map_err(|error| Failure { exit, error: error.into() })
-    }
-}
 
 /// Sends the log to stderr; [`LOG_VARIABLE`] sets what is logged. From now on a panic ends the process: other
 /// processes notice one that is gone, but not one that goes on without one of its threads.
@@ -94,9 +71,10 @@ pub fn start_log(usual: &str) {
 pub fn report(result: Result<(), Failure>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(Failure { exit, error }) => {
-            eprintln!("error: {}{}", readable(&format!("{error:#}")), advice(&error));
-            ExitCode::from(exit.code())
+        Err(failure) => {
+            // If standard error is closed, the exit code is all that is left to report.
+            let _ = std::io::stderr().write_all(failure.render().as_bytes());
+            ExitCode::from(failure.exit.code())
         }
     }
 }

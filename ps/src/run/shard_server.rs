@@ -211,7 +211,7 @@ async fn lineage(server: &mut ShardServer<'_>, within: Duration) -> Result<End, 
     // A coordinator that is gone may come back.
     let lost = |reason: String| match goes_back {
         true => {
-            let why = Failure { exit: Exit::Run, error: anyhow::anyhow!(reason) };
+            let why = Failure::of(Exit::Run, anyhow::anyhow!(reason));
             End::Lost(why, Duration::from_secs(plan.cluster.rejoin_deadline_s))
         }
         false => failed(reason),

@@ -17,7 +17,7 @@ use windlass_common::plan::Plan;
 use crate::args::{CheckpointCommand, CheckpointFlags, ExportFlags, VerifyFlags};
 use crate::commands::on_runtime;
 use crate::error::{Failure, OrExit, Outcome};
-use crate::run_dir::{CHECKPOINTS, MODEL_FILE, PLAN_FILE};
+use crate::run_dir::{CHECKPOINTS, PLAN_FILE};
 use crate::ui::format::{bytes, grouped, moment};
 
 /// Runs `windlass checkpoint`.
@@ -221,15 +221,6 @@ fn export(flags: &ExportFlags) -> Outcome<()> {
     ))
 }
 
-/// Makes the newest checkpoint of a run its result.
-///
-/// # Errors
-/// If there is none, or the file cannot be written.
-pub(crate) fn newest_as_result(run: &Path) -> Outcome<()> {
-    let store = open(&run.display().to_string())?;
-    write(&store, &newest_sound(&store)?, &run.join(MODEL_FILE)).map(drop)
-}
-
 fn newest_sound(store: &Arc<dyn Store>) -> Outcome<Checkpoint> {
     let (found, skipped) = newest(store).map_err(failure)?;
     for Skipped { number, why } in &skipped {
@@ -246,9 +237,7 @@ fn write(store: &Arc<dyn Store>, checkpoint: &Checkpoint, to: &Path) -> Outcome<
     windlass_checkpoint::export(checkpoint, shapes, &plan.result_schema(), to).map_err(
         |error| match error {
             ExportError::Damage(damage) => damaged(store, &damage),
-            error @ ExportError::Write { .. } => {
-                Failure { exit: Exit::System, error: error.into(), details: Vec::new() }
-            }
+            error @ ExportError::Write { .. } => Failure::of(Exit::System, error),
         },
     )?;
     Ok(layout)
@@ -273,7 +262,7 @@ fn failure(error: StoreError) -> Failure {
         StoreError::Failed { what, .. } if what.contains("://") => Exit::Network,
         StoreError::Failed { .. } | StoreError::Missing { .. } | StoreError::Unsound { .. } => Exit::Input,
     };
-    Failure { exit, error: error.into(), details: Vec::new() }
+    Failure::of(exit, error)
 }
 
 #[cfg(test)]

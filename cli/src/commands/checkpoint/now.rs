@@ -8,9 +8,9 @@ use windlass_common::wire::{Phase, Stop};
 use windlass_worker::observer::{Observer, Seen};
 
 use crate::args::RunFlags;
-use crate::error::{Failure, OrExit, Outcome};
+use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::launcher::checkpoint_request::{CheckpointRequest, holds};
-use crate::launcher::signals::{Interrupts, interrupted};
+use crate::launcher::signals::Interrupts;
 use crate::run_dir::discovery::RunAddress;
 
 /// How long the coordinator may take to answer.

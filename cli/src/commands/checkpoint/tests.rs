@@ -120,7 +120,7 @@ fn a_place_of_several_runs_asks_for_one() {
     fs::rename(run.folder.path().join(CHECKPOINTS), place.path().join("first")).unwrap();
     assert_eq!(table(&open(shared).unwrap()).unwrap(), text);
     fs::rename(Run::new(&[2]).folder.path().join(CHECKPOINTS), place.path().join("second")).unwrap();
-    let refused = open(shared).unwrap_err().sentence();
+    let refused = open(shared).unwrap_err().message();
     assert!(refused.contains("/first, ") && refused.ends_with("/second"), "{refused}");
 }
 
@@ -130,14 +130,14 @@ fn places_without_checkpoints_say_so() {
     let path = folder.path().display().to_string();
     let failed = |place: &str| {
         let failure = open(place).unwrap_err();
-        (failure.exit, failure.sentence())
+        (failure.exit, failure.message())
     };
     assert_eq!(failed(&format!("{path}/no")), (Exit::Input, format!("{path}/no is not there")));
     assert_eq!(failed("ftp://x").0, Exit::Usage);
     assert_eq!(table(&open(&path).unwrap()).unwrap(), format!("no checkpoints in {path}\n"));
     let failure = command(&path, &["verify", "PLACE"]).unwrap_err();
     assert_eq!(
-        (failure.exit, failure.sentence()),
+        (failure.exit, failure.message()),
         (Exit::Input, format!("there is no finished checkpoint in {path}"))
     );
     fs::write(folder.path().join(PLAN_FILE), "").unwrap();
@@ -155,9 +155,9 @@ fn what_is_damaged_is_named() {
     run.command(&["verify", "PLACE", "--number", "1"]).unwrap();
     let failure = run.command(&["verify", "PLACE", "--number", "2"]).unwrap_err();
     assert_eq!(failure.exit, Exit::Input);
-    assert!(failure.sentence().contains("checkpoint-00000002/shard-001.safetensors has the checksum "));
+    assert!(failure.message().contains("checkpoint-00000002/shard-001.safetensors has the checksum "));
     let failure = run.command(&["verify", "PLACE"]).unwrap_err();
-    assert!(failure.sentence().starts_with("1 of 3 checkpoints in "), "{}", failure.sentence());
+    assert!(failure.message().starts_with("1 of 3 checkpoints in "), "{}", failure.message());
     assert_eq!(failure.details.len(), 1);
     assert!(
         failure.details[0].contains("checkpoint-00000002/shard-001.safetensors"),
@@ -165,8 +165,8 @@ fn what_is_damaged_is_named() {
         failure.details
     );
     let failure = run.command(&["verify", "PLACE", "--number", "7"]).unwrap_err();
-    assert!(failure.sentence().contains("checkpoint-00000007/manifest: it is not there; "));
-    assert!(failure.sentence().ends_with(" has 1, 2, 3"), "{}", failure.sentence());
+    assert!(failure.message().contains("checkpoint-00000007/manifest: it is not there; "));
+    assert!(failure.message().ends_with(" has 1, 2, 3"), "{}", failure.message());
 }
 
 #[test]
@@ -175,9 +175,9 @@ fn a_checkpoint_of_another_model_than_its_plans_is_not_sound() {
     run.write(1, 3);
     let failure = run.command(&["verify", "PLACE"]).unwrap_err();
     assert!(
-        failure.sentence().contains("nothing holds the values 3..4 of variable w"),
+        failure.message().contains("nothing holds the values 3..4 of variable w"),
         "{}",
-        failure.sentence()
+        failure.message()
     );
 }
 
@@ -197,11 +197,7 @@ fn the_newest_sound_one_is_exported_as_a_model() {
     fs::remove_file(&out).unwrap();
     let failure = run.command(&["export", "PLACE", "--to", &to, "--number", "3"]).unwrap_err();
     assert_eq!(failure.exit, Exit::Input);
-    assert!(
-        failure.sentence().contains("checkpoint-00000003/shard-000.safetensors"),
-        "{}",
-        failure.sentence()
-    );
+    assert!(failure.message().contains("checkpoint-00000003/shard-000.safetensors"), "{}", failure.message());
     assert!(!out.exists());
     let nowhere = run.folder.path().join("no/where").display().to_string();
     assert_eq!(run.command(&["export", "PLACE", "--to", &nowhere]).unwrap_err().exit, Exit::System);
@@ -210,5 +206,5 @@ fn the_newest_sound_one_is_exported_as_a_model() {
     }
     let failure = run.command(&["export", "PLACE", "--to", &to]).unwrap_err();
     assert_eq!(failure.exit, Exit::Input);
-    assert!(failure.sentence().starts_with("there is no sound checkpoint in "), "{}", failure.sentence());
+    assert!(failure.message().starts_with("there is no sound checkpoint in "), "{}", failure.message());
 }

@@ -189,7 +189,7 @@ impl Cell {
 
     fn ended_by(&self, failure: &Failure) -> Ended {
         let details = failure.details.join(" ");
-        let reason = failure.sentence();
+        let reason = failure.message();
         match reason.contains("diverged") || details.contains("diverged") {
             _ if reason.contains(TIMED_OUT) => Ended::TimedOut { after_s: self.time_limit.as_secs() },
             true => Ended::Diverged { reason },

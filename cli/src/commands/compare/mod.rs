@@ -21,10 +21,10 @@ pub(crate) use mode::ModeSpec;
 
 use crate::args::{Cli, Command, CompareFlags, ModeName, ModeRate, RateFlag, RecipeFlags, TrainFlags};
 use crate::config;
-use crate::error::{Failure, OrExit, Outcome};
+use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::evaluation::scorer::Scorer;
 use crate::launcher::script;
-use crate::launcher::signals::{Interrupts, interrupted};
+use crate::launcher::signals::Interrupts;
 use crate::ui::format::{percent, time};
 use crate::ui::shell;
 

@@ -30,7 +30,7 @@ pub(super) fn leave(run: &Path, launch: Option<&str>, failure: &Failure) {
         return;
     }
     let (launch, at) = (launch.map(str::to_owned), SystemTime::now());
-    let word = Word { launch, at, exit: failure.exit.code(), sentence: failure.sentence() };
+    let word = Word { launch, at, exit: failure.exit.code(), sentence: failure.message() };
     // Without it the others wait until their deadline, and this machine fails for its own reason.
     if let (Ok(text), Ok(())) = (serde_json::to_string(&word), fs::create_dir_all(run)) {
         let _ = write_whole(run, FILE, &text);
@@ -79,7 +79,7 @@ mod tests {
         leave(&run, Some("7.0"), &Failure::new(Exit::Input, "x is no data"));
         let failure = heard(Some("7.0")).await.unwrap();
         assert_eq!(
-            (failure.exit, &*failure.sentence()),
+            (failure.exit, &*failure.message()),
             (Exit::Input, "the first machine has failed: x is no data")
         );
         assert!(heard(Some("7.1")).await.is_err() && heard(None).await.is_err());

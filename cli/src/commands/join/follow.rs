@@ -14,13 +14,13 @@ use super::first_failure;
 use super::meeting::{Meeting, host_name};
 use super::rank::Rank;
 use crate::args::TrainFlags;
-use crate::error::{Failure, OrExit, Outcome};
+use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::evaluation::dataset;
 use crate::launcher::children::Exited;
 use crate::launcher::identities;
 use crate::launcher::programs::Programs;
 use crate::launcher::script::Script;
-use crate::launcher::signals::{Interrupts, interrupted};
+use crate::launcher::signals::Interrupts;
 use crate::launcher::train::processes::Processes;
 use crate::launcher::train::restarts::{PAUSE, Restarts};
 use crate::run_dir::discovery;
@@ -120,13 +120,13 @@ async fn handle(exited: Exited, processes: &mut Processes, restarts: &mut Restar
     let is_script = processes.have_script() && matches!(exited.role, Role::Worker(_));
     match on_exit(exited.status, is_script) {
         ExitPolicy::Done => return Ok(()),
-        ExitPolicy::End(Exit::Interrupted) => return Err(interrupted().with_details(vec![exited.sentence()])),
+        ExitPolicy::End(Exit::Interrupted) => return Err(interrupted().with_details(vec![exited.message()])),
         ExitPolicy::End(exit) => {
-            return Err(Failure::new(exit, exited.sentence()).with_details(exited.last_lines));
+            return Err(Failure::new(exit, exited.message()).with_details(exited.last_lines));
         }
         ExitPolicy::Restart => {}
     }
-    let (sentence, max) = (exited.sentence(), restarts.max);
+    let (sentence, max) = (exited.message(), restarts.max);
     let Some(times) = restarts.count(exited.role) else {
         let sentence = format!("{sentence}, and its restarts are used up (--restarts {max})");
         return Err(Failure::new(Exit::Run, sentence).with_details(exited.last_lines));

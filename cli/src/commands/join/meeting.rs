@@ -155,7 +155,7 @@ mod tests {
             assert_eq!(part.roles, [Role::Server(ServerId(1)), Role::Worker(WorkerId(1))]);
             assert_eq!((part.coordinator.as_str(), part.listen.port()), ("node0:7171", 7171));
             let missing = apart.part(Path::new("/runs/a"), 3, 2).unwrap_err();
-            assert!(missing.exit == Exit::Usage && missing.sentence().contains("--identity worker-3.pem"));
+            assert!(missing.exit == Exit::Usage && missing.message().contains("--identity worker-3.pem"));
         }
         assert!(Meeting::new(Some("node0".into()), &[], None).is_err());
     }

@@ -15,11 +15,11 @@ use windlass_common::plan::{Cluster, Goal, Plan};
 
 use crate::args::{JoinFlags, ModeName, TrainFlags};
 use crate::config;
-use crate::error::{Failure, OrExit, Outcome};
+use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::evaluation::dataset;
 use crate::launcher::identities;
 use crate::launcher::script;
-use crate::launcher::signals::{Interrupts, interrupted};
+use crate::launcher::signals::Interrupts;
 use crate::launcher::train::run_part;
 use crate::run_dir::summary;
 use crate::run_dir::{MODEL_FILE, PLAN_FILE};
@@ -37,7 +37,7 @@ pub(crate) async fn run(flags: Box<JoinFlags>, began: SystemTime) -> Outcome<()>
         return Err(Failure::usage("RUN says which run this is; leave out --resume, --run-dir and --name"));
     }
     let mut interrupts = Interrupts::listen()?;
-    let planned = train.source.plan.as_deref().map(config::read).transpose()?;
+    let planned = train.source.plan.as_deref().map(crate::run_dir::read_plan).transpose()?;
     let has_rounds = planned
         .as_ref()
         .map_or(train.source.recipe.mode == ModeName::Fedavg, |plan| matches!(plan.goal(), Goal::Rounds(_)));

@@ -103,7 +103,7 @@ mod tests {
 
     fn find(variables: &[(&str, &str)], size: Option<u32>) -> Result<(u32, u32), String> {
         let found = Rank::find(of(variables), size, None);
-        found.map(|found| (found.rank, found.size)).map_err(|failure| failure.sentence())
+        found.map(|found| (found.rank, found.size)).map_err(|failure| failure.message())
     }
 
     #[test]

@@ -15,8 +15,8 @@ use windlass_worker::client::ClientError;
 use windlass_worker::observer::{Observer, Seen, StatusStream};
 
 use crate::args::TopFlags;
-use crate::error::{Failure, OrExit, Outcome};
-use crate::launcher::signals::{Interrupts, interrupted};
+use crate::error::{Failure, OrExit, Outcome, interrupted};
+use crate::launcher::signals::Interrupts;
 use crate::run_dir::discovery::RunAddress;
 use crate::ui::pace::Pace;
 use screen::{Size, screen};

@@ -49,7 +49,7 @@ impl Exited {
     }
 
     /// Which process ended and how, in words.
-    pub(crate) fn sentence(&self) -> String {
+    pub(crate) fn message(&self) -> String {
         format!("{} ended {}", name_of(self.role), how(self.status))
     }
 }
@@ -228,7 +228,7 @@ mod tests {
         let first = children.start(WORKER, &shell(script)).unwrap();
         assert_eq!(first.await.unwrap(), "listening on x");
         let exited = children.next_exit().await;
-        assert_eq!(exited.sentence(), "worker 3 ended with exit code 3");
+        assert_eq!(exited.message(), "worker 3 ended with exit code 3");
         assert_eq!(exited.last_lines.last().map(String::as_str), Some("line 49"));
         assert_eq!(exited.last_lines.len(), tail::LINES_KEPT);
         let log = std::fs::read_to_string(folder.path().join("logs/worker-3.log")).unwrap();
@@ -293,6 +293,6 @@ mod tests {
         let program = program("/no/such/program", vec![]);
         let failure = children.start(WORKER, &program).unwrap_err();
         assert_eq!(failure.exit, Exit::System);
-        assert!(failure.sentence().starts_with("could not start worker 3 (/no/such/program)"));
+        assert!(failure.message().starts_with("could not start worker 3 (/no/such/program)"));
     }
 }

@@ -26,9 +26,9 @@ use windlass_transport::Role;
 
 use crate::args::{ModeName, OwnVariable, RateFlag, RecipeFlags, SourceFlags, TrainFlags};
 use crate::config;
-use crate::error::{Failure, OrExit, Outcome};
+use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::launcher::children::{Children, Program};
-use crate::launcher::signals::{Interrupts, interrupted};
+use crate::launcher::signals::Interrupts;
 use crate::run_dir::{self, PLAN_FILE};
 pub(crate) use evaluator::ScriptEvaluator;
 pub(crate) use socket::Place;
@@ -156,7 +156,7 @@ impl Script {
                     true => "the script ended without joining; it joins by windlass.torch.join, windlass.keras.Share, \
                              windlass.jax.join, windlass.join or windlass.train_clients"
                         .to_owned(),
-                    false => format!("{} before the script had joined", exited.sentence()),
+                    false => format!("{} before the script had joined", exited.message()),
                 };
                 Err(Failure::new(Exit::Run, sentence).with_details(exited.last_lines))
             }

@@ -8,7 +8,6 @@ use windlass_common::plan::Plan;
 use windlass_ps::{Progress, begin_with};
 
 use crate::args::TrainFlags;
-use crate::config;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::run_dir::model_file;
 use crate::run_dir::summary::Summary;

@@ -26,18 +26,17 @@ use windlass_worker::training::DIVERGED;
 
 use crate::args::{SourceFlags, TrainFlags};
 use crate::commands::bench;
-use crate::commands::checkpoint;
 use crate::config;
 use crate::dashboard;
-use crate::error::{Failure, OrExit, Outcome};
+use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::evaluation::dataset;
-use crate::evaluation::evaluator::{Evaluation, Judge, Last, Metrics};
+use crate::evaluation::evaluator::{EvalBackend, Evaluation, Last, Metrics};
 use crate::evaluation::scorer::{self, Scorer};
 use crate::launcher::cpu_steal::Ticks;
 use crate::launcher::identities::Identities;
 use crate::launcher::programs::Programs;
 use crate::launcher::script::Started;
-use crate::launcher::signals::{Interrupts, interrupted};
+use crate::launcher::signals::Interrupts;
 use crate::run_dir::clients_file;
 use crate::run_dir::model_file;
 use crate::run_dir::summary::{self, Addition, Spread, Summary};
@@ -189,10 +188,10 @@ pub(crate) async fn carry_out(
     let (part, observer) = part.map_or_else(|| everything(&plan), Ok)?;
     let deadline = conditions.connect_deadline;
     let mut processes = Processes::new(part, &directory, programs, deadline, beginning.checkpoints.clone())?;
-    let mut judge = scorer.clone().map(Judge::Model);
+    let mut judge = scorer.clone().map(EvalBackend::Model);
     let command = script.as_ref().map_or_else(String::new, |started| started.script.as_arguments());
     if let Some(script) = script {
-        judge = script.evaluator.clone().map(Judge::Script);
+        judge = script.evaluator.clone().map(EvalBackend::Script);
         processes.take_over(script);
     }
     let mut run = Run::new(plan.clone(), (processes, observer), judge, conditions, beginning);
@@ -224,7 +223,7 @@ pub(crate) async fn carry_out(
         return Err(failure);
     }
     if seen.is_at_target {
-        checkpoint::newest_as_result(&directory)?;
+        export_latest_checkpoint(&directory, &plan)?;
     }
     let reporting = tokio::task::spawn_blocking(move || {
         report(&plan, &directory, (began, conditions.json), addition, scorer, seen)
@@ -233,6 +232,20 @@ pub(crate) async fn carry_out(
         reported = reporting => reported.or_fail(Exit::System, "the report of the run failed")?,
         () = interrupts.next() => Err(interrupted()),
     }
+}
+
+/// Makes the latest checkpoint the final model of a run that stopped at its target.
+fn export_latest_checkpoint(directory: &Path, plan: &Plan) -> Outcome<()> {
+    let default = || directory.join(run_dir::CHECKPOINTS).display().to_string();
+    let location = windlass_ps::checkpoint_location(directory).unwrap_or_else(default);
+    let store = windlass_checkpoint::open(&location).or_exit(Exit::Input)?;
+    let (latest, _) = windlass_checkpoint::newest(&store).or_exit(Exit::Input)?;
+    let latest =
+        latest.ok_or_else(|| Failure::new(Exit::Input, format!("{location} has no valid checkpoint")))?;
+    let shapes =
+        plan.model.variables.iter().map(|variable| (variable.name.as_str(), variable.shape.as_slice()));
+    windlass_checkpoint::export(&latest, shapes, &plan.result_schema(), &directory.join(MODEL_FILE))
+        .or_exit(Exit::System)
 }
 
 /// All processes of a run on this machine, and the identity that observes it.
@@ -390,7 +403,7 @@ fn report(
             return Err(failure);
         }
         if !std::mem::replace(&mut waits, true) {
-            crate::ui::remark(&format!("{}; it is tried again until there is room", failure.sentence()));
+            crate::ui::remark(&format!("{}; it is tried again until there is room", failure.message()));
         }
         std::thread::sleep(Duration::from_secs(1));
     }
@@ -455,11 +468,11 @@ fn is_same(a: &[f32], b: &[f32]) -> bool {
 fn report_failure(mut failure: Failure, directory: &Path, began: SystemTime, addition: Addition) -> Failure {
     let merged = summary::read(directory).and_then(|summary| {
         let Some(mut summary) = summary else { return Ok(()) };
-        summary::merge(&mut summary, began, addition, Some(&failure.sentence()));
+        summary::merge(&mut summary, began, addition, Some(&failure.message()));
         summary::write(directory, &summary)
     });
     if let Err(second) = merged {
-        failure.details.push(second.sentence());
+        failure.details.push(second.message());
     }
     if failure.exit != Exit::Interrupted {
         failure.details.push(format!("what each process wrote is in {}", directory.join(LOGS).display()));
@@ -477,7 +490,7 @@ fn way_on(
 ) -> Option<String> {
     let resume = format!("to go on with it:  windlass train --resume {}", shell::path(run));
     let has_diverged = |text: &String| text.contains(DIVERGED);
-    if has_diverged(&failure.sentence()) || failure.details.iter().any(has_diverged) {
+    if has_diverged(&failure.message()) || failure.details.iter().any(has_diverged) {
         return (!is_joined).then(|| format!("{resume} {}", config::lower_rate(plan)));
     }
     match is_joined {

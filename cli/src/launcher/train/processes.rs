@@ -278,5 +278,5 @@ fn could_not_begin(exited: Exited) -> Failure {
     let known = [Exit::Input, Exit::Network, Exit::System];
     let exit =
         known.into_iter().find(|e| exited.status.code() == Some(i32::from(e.code()))).unwrap_or(Exit::Run);
-    Failure::new(exit, format!("{} before it listened", exited.sentence())).with_details(exited.last_lines)
+    Failure::new(exit, format!("{} before it listened", exited.message())).with_details(exited.last_lines)
 }

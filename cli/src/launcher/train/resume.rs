@@ -153,7 +153,7 @@ mod tests {
 
     async fn refusal(directory: &Path) -> (Exit, String) {
         let failure = check(directory).await.unwrap_err();
-        (failure.exit, failure.sentence())
+        (failure.exit, failure.message())
     }
 
     #[tokio::test]
@@ -205,7 +205,7 @@ mod tests {
         let plan = changed(&before, &changes).unwrap();
         assert_eq!((plan.training.passes, plan.schedule.rate), (16.0, 0.01));
         assert_eq!(before.paced_as(&plan), plan);
-        let refused = |changes: Changes| changed(&plan, &changes).unwrap_err().sentence();
+        let refused = |changes: Changes| changed(&plan, &changes).unwrap_err().message();
         assert!(refused(Changes { rounds: Some(3), ..Changes::default() }).contains("--rounds"));
         assert!(
             refused(Changes { rate: Some(RateFlag::Auto), ..Changes::default() }).contains("--rate auto")
@@ -249,7 +249,7 @@ mod tests {
         let plan = changed(&some, &workers(3)).unwrap();
         assert_eq!((plan.cluster.workers, &plan.clients), (3, &some.clients));
         assert_eq!(some.differs_in_training(&plan), None);
-        let refused = |plan: &Plan, count| changed(plan, &workers(count)).unwrap_err().sentence();
+        let refused = |plan: &Plan, count| changed(plan, &workers(count)).unwrap_err().message();
         assert!(refused(&some, 5).contains("--workers is 5; the data belong to 4 clients"));
         let mut federated = before.clone();
         federated.mode = Mode::Fedasync { scaling: StalenessScaling::default(), local: LocalWork::default() };

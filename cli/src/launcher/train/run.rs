@@ -26,13 +26,13 @@ use super::record::Record;
 use super::restarts::Restarts;
 use super::run_monitor::{RunEvent, RunMonitor};
 use super::{Beginning, Conditions, json_lines};
-use crate::error::{Failure, Outcome};
-use crate::evaluation::evaluator::{Evaluation, Judge, Last, Scored};
+use crate::error::{Failure, Outcome, interrupted};
+use crate::evaluation::evaluator::{EvalBackend, Evaluation, Last, Scored};
 use crate::launcher::children::{Exited, name_of};
 use crate::launcher::model_history::ModelWriter;
-use crate::launcher::signals::{Interrupts, interrupted};
+use crate::launcher::signals::Interrupts;
 use crate::ui::format::counted;
-use crate::ui::progress::Show;
+use crate::ui::progress::ProgressReporter;
 
 /// How long the coordinator may take to say why other processes have ended.
 const WORD: Duration = Duration::from_millis(500);
@@ -55,7 +55,7 @@ pub(super) struct Run {
     /// When the program began, if evaluations are written as JSON.
     json: Option<SystemTime>,
     record: Record,
-    show: Show,
+    show: ProgressReporter,
     /// Whether the training has begun, be it in an earlier run of this program.
     has_begun: bool,
     /// Whether all processes have been there at the same time.
@@ -100,12 +100,12 @@ impl Run {
     pub(super) fn new(
         plan: Plan,
         (processes, observer): (Processes, Identity),
-        judge: Option<Judge>,
+        judge: Option<EvalBackend>,
         conditions: Conditions,
         beginning: Beginning,
     ) -> Self {
         let Conditions { restarts, target, quiet, json, .. } = conditions;
-        let mut show = Show::new(quiet);
+        let mut show = ProgressReporter::new(quiet);
         show.about(&plan);
         if processes.have_script() {
             show.leave_to_script();
@@ -363,7 +363,7 @@ impl Run {
         if let (Ending::Keeping(..), false) = (self.ending, exited.status.success()) {
             // A scheduler has told it, too. The coordinator says what was kept before it ends.
             return match exited.role {
-                COORDINATOR => Err(interrupted().with_details(vec![exited.sentence()])),
+                COORDINATOR => Err(interrupted().with_details(vec![exited.message()])),
                 _ => Ok(false),
             };
         }
@@ -380,13 +380,13 @@ impl Run {
                 self.failed_script.get_or_insert(exited);
             }
             ExitPolicy::Remark => {
-                self.show.notice(&format!("{}, when the run needed it no more", exited.sentence()))
+                self.show.notice(&format!("{}, when the run needed it no more", exited.message()))
             }
             ExitPolicy::Complete => return Ok(true),
             ExitPolicy::Wait => self.unclear.push((Instant::now() + WORD, exited)),
             ExitPolicy::Restart => self.restart(exited)?,
             ExitPolicy::Fatal(exit) => {
-                let sentence = format!("{}, and the run cannot go on without it", exited.sentence());
+                let sentence = format!("{}, and the run cannot go on without it", exited.message());
                 return Err(Failure::new(exit, sentence).with_details(exited.last_lines));
             }
         }
@@ -398,17 +398,17 @@ impl Run {
         if exited.role != Role::Observer {
             return;
         }
-        if let Some(Judge::Script(evaluator)) = &self.monitor.judge {
+        if let Some(EvalBackend::Script(evaluator)) = &self.monitor.judge {
             evaluator.close();
         }
         if !exited.status.success() {
             exited.last_lines.iter().for_each(|line| self.show.notice(&format!("    {line}")));
-            self.show.notice(&exited.sentence());
+            self.show.notice(&exited.message());
         }
     }
 
     fn restart(&mut self, exited: Exited) -> Outcome<()> {
-        let (name, sentence, max) = (name_of(exited.role), exited.sentence(), self.restarts.max);
+        let (name, sentence, max) = (name_of(exited.role), exited.message(), self.restarts.max);
         let Some(times) = self.restarts.count(exited.role) else {
             let without = match self.plan.cluster.membership {
                 _ if !is_worker(&exited.role) => None,
@@ -458,7 +458,7 @@ async fn told_to_end(failure: Failure, interrupts: &mut Interrupts) -> Failure {
     if failure.exit == Exit::Interrupted || timeout(WORD, interrupts.next()).await.is_err() {
         return failure;
     }
-    interrupted().with_details(vec![failure.sentence()])
+    interrupted().with_details(vec![failure.message()])
 }
 
 pub(super) async fn until(when: Option<Instant>) {

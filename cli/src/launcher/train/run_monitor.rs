@@ -15,7 +15,7 @@ use windlass_worker::observer::{self, Observer, SnapshotReader, StatusStream};
 
 use super::rollback;
 use crate::error::Outcome;
-use crate::evaluation::evaluator::{Evaluation, Evaluator, Judge, Last, Scored};
+use crate::evaluation::evaluator::{EvalBackend, Evaluation, Evaluator, Last, Scored};
 
 /// Time between two attempts to connect to a run that is being rolled back.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -40,7 +40,7 @@ pub(super) enum RunEvent {
 /// What has been observed of a run, and the connections for it.
 pub(super) struct RunMonitor {
     plan: Plan,
-    pub(super) judge: Option<Judge>,
+    pub(super) judge: Option<EvalBackend>,
     connecting: Option<JoinHandle<Connected>>,
     statuses: Option<StatusStream>,
     /// The reader of snapshots, until the evaluator takes it. The first status tells the point at which
@@ -58,7 +58,7 @@ pub(super) struct RunMonitor {
 
 impl RunMonitor {
     /// Nothing is observed yet.
-    pub(super) fn new(plan: Plan, judge: Option<Judge>, evaluations: Vec<Evaluation>) -> Self {
+    pub(super) fn new(plan: Plan, judge: Option<EvalBackend>, evaluations: Vec<Evaluation>) -> Self {
         Self {
             plan,
             judge,

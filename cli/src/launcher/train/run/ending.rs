@@ -10,10 +10,10 @@ use windlass_transport::Role;
 
 use super::target::Target;
 use super::{Run, Seen};
-use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::evaluator::{Judge, Last};
+use crate::error::{Failure, OrExit, Outcome, interrupted};
+use crate::evaluation::evaluator::{EvalBackend, Last};
 use crate::launcher::checkpoint_request::{CheckpointRequest, holds};
-use crate::launcher::signals::{Interrupts, interrupted};
+use crate::launcher::signals::Interrupts;
 use crate::launcher::train::processes::COORDINATOR;
 use crate::launcher::train::run_monitor::RunMonitor;
 use crate::run_dir::MODEL_FILE;
@@ -135,7 +135,7 @@ impl Run {
         match failed {
             None => Ok(()),
             Some(exited) => {
-                let sentence = format!("{} after the training, whose result is kept", exited.sentence());
+                let sentence = format!("{} after the training, whose result is kept", exited.message());
                 Err(Failure::new(Exit::Run, sentence).with_details(exited.last_lines))
             }
         }
@@ -162,7 +162,7 @@ impl Run {
 
     /// Has the script evaluate the result, unless its values were evaluated last.
     async fn evaluate_result(&mut self, interrupts: &mut Interrupts) -> Outcome<()> {
-        let Some(judge @ Judge::Script(_)) = self.monitor.judge.clone() else { return Ok(()) };
+        let Some(judge @ EvalBackend::Script(_)) = self.monitor.judge.clone() else { return Ok(()) };
         let values = Arc::new(model_file::load(&self.processes.directory().join(MODEL_FILE), &self.plan)?);
         if self.monitor.last.as_ref().is_some_and(|last| last.values == values) {
             return Ok(());
