@@ -28,6 +28,7 @@ pub struct Comparison {
     /// The test accuracy to reach, 0 to 1.
     pub target: Option<f64>,
     /// Passes over the training data that each run was given.
+    #[serde(deserialize_with = "number_or_null")]
     pub budget_passes: f64,
     /// The seeds; each mode ran once with each.
     pub seeds: Vec<u64>,
@@ -45,6 +46,9 @@ pub struct Comparison {
     pub class_counts: Vec<Vec<u64>>,
     /// Training examples that no client was dealt.
     pub unused_examples: u64,
+    /// Problems that may distort the results, one sentence each. They are shown before the findings.
+    #[serde(default)]
+    pub warnings: Vec<String>,
 }
 
 /// How the learning rates were found.

@@ -49,4 +49,48 @@ mod tests {
         assert!(same.modes[0].runs[0].curve[1].loss.is_nan());
         assert!(same.modes[0].runs[0].best_accuracy.is_nan());
     }
+
+    /// The terminal report and the HTML page, with runs of whitespace collapsed.
+    fn rendered(comparison: &Comparison) -> [String; 2] {
+        [terminal(comparison, 200), html(comparison)]
+            .map(|text| text.split_whitespace().collect::<Vec<_>>().join(" "))
+    }
+
+    #[test]
+    fn warnings_come_before_the_findings_and_are_stored_in_json() {
+        let mut comparison = sample::comparison(2, 2);
+        let mut stored = serde_json::to_value(&comparison).unwrap();
+        stored.as_object_mut().unwrap().remove("warnings");
+        assert!(serde_json::from_value::<Comparison>(stored).unwrap().warnings.is_empty());
+        assert!(rendered(&comparison).iter().all(|text| !text.to_lowercase().contains("warning")));
+
+        let warning = "12 steps took longer than --step-time";
+        comparison.warnings.push(warning.into());
+        for text in rendered(&comparison) {
+            assert!(text.find(warning).unwrap() < text.find("sync:backup=1").unwrap(), "{text}");
+        }
+        assert_eq!(serde_json::from_str::<Comparison>(&json(&comparison)).unwrap().warnings, [warning]);
+    }
+
+    #[test]
+    fn a_mode_whose_runs_all_failed_is_reported_in_every_format() {
+        for (failed_modes, target) in [(1, Some(0.97)), (1, None), (3, Some(0.97)), (3, None)] {
+            let mut comparison = Comparison { target, ..sample::comparison(3, 2) };
+            for run in comparison.modes.iter_mut().take(failed_modes).flat_map(|mode| &mut mode.runs) {
+                run.outcome = Outcome::Failed { reason: "worker 1 crashed".into() };
+                (run.at_target, run.at_end, run.curve, run.idle_share) = (None, None, vec![], vec![]);
+                (run.best_accuracy, run.staleness_mean, run.staleness_p95) = (f64::NAN, f64::NAN, f64::NAN);
+            }
+            for text in rendered(&comparison) {
+                assert!(
+                    text.contains("No run of sync completed (seed 1 failed: worker 1 crashed)."),
+                    "{text}"
+                );
+                assert_eq!(text.matches("No run of ").count(), failed_modes);
+                assert!(!text.contains("NaN"), "{text}");
+            }
+            assert_eq!(csv(&comparison).matches("worker 1 crashed").count(), 2 * failed_modes);
+            serde_json::from_str::<Comparison>(&json(&comparison)).unwrap();
+        }
+    }
 }

@@ -10,6 +10,9 @@ use crate::words::{facts, findings};
 /// Below about 60 columns even folded cells may stick out.
 pub fn terminal(comparison: &Comparison, width: usize) -> String {
     let mut parts = vec![folded(&comparison.title, width).join("\n") + "\n"];
+    if !comparison.warnings.is_empty() {
+        parts.push(comparison.warnings.iter().map(|warning| hanging("warning: ", warning, width)).collect());
+    }
     parts.push(findings(comparison).iter().map(|finding| hanging("- ", finding, width)).collect());
     parts.extend(tables(comparison).iter().map(|table| table.text(width)));
     let facts = facts(comparison);

@@ -2,7 +2,7 @@
 
 use crate::data::{Comparison, Cost, Measure, Outcome, RateChoice};
 use crate::figures::{Unit, counted, grouped, level, measured, short, single};
-use crate::series::{Series, accuracy_of, series};
+use crate::series::{Series, accuracy_of, ending, series};
 use crate::statistics::{Mean, mean};
 
 /// What was found, a sentence or two for each finding.
@@ -11,7 +11,7 @@ pub(crate) fn findings(comparison: &Comparison) -> Vec<String> {
     if all.is_empty() {
         return vec!["No mode was run.".to_owned()];
     }
-    let mut findings = Vec::new();
+    let mut findings: Vec<String> = all.iter().filter_map(without_result).collect();
     match comparison.target {
         Some(target) => findings.extend(first_at_target(&all, target)),
         None if Measure::of(comparison) == Measure::Loss => findings.extend(least_at_end(&all)),
@@ -232,7 +232,7 @@ fn losses(one: &Series) -> Option<String> {
 
 fn idleness(all: &[Series]) -> Option<String> {
     let idle = |one: &Series| {
-        let shares: Vec<f64> = one.runs().iter().flat_map(|run| run.idle_share.clone()).collect();
+        let shares: Vec<f64> = one.completed().iter().flat_map(|run| run.idle_share.clone()).collect();
         mean(&shares).map(|mean| mean.value)
     };
     let mut order: Vec<(&Series, f64)> = all.iter().filter_map(|one| Some((one, idle(one)?))).collect();
@@ -250,6 +250,20 @@ fn idleness(all: &[Series]) -> Option<String> {
     ))
 }
 
+/// Names a mode none of whose runs completed, since the other findings pass over it.
+fn without_result(one: &Series) -> Option<String> {
+    if !one.completed().is_empty() {
+        return None;
+    }
+    Some(match one.runs().first() {
+        None => format!("{} was not run.", one.label),
+        Some(run) => {
+            let how = ending(&run.outcome);
+            format!("No run of {} completed (seed {} {}).", one.label, run.seed, how.trim_end_matches('.'))
+        }
+    })
+}
+
 fn failures(all: &[Series]) -> Option<String> {
     let runs = all.iter().flat_map(|one| one.runs().iter().map(move |run| (one, run)));
     let total = runs.clone().count();
@@ -265,10 +279,13 @@ fn failures(all: &[Series]) -> Option<String> {
             format!("{} with seed {} {word}", one.label, run.seed)
         })
         .collect();
-    let (count, total) = (bad.len(), counted(total as u64, "run"));
-    match count {
-        0 => Some(format!("All {total} completed.").replace("All 1 run", "The one run")),
-        _ => Some(format!("Of {total}, {count} did not complete: {}.", bad.join("; "))),
+    match (bad.len(), total) {
+        (_, 0) => None,
+        (0, 1) => Some("The run completed.".to_owned()),
+        (0, _) => Some(format!("All {total} runs completed.")),
+        (count, _) => {
+            Some(format!("{count} of {} did not complete: {}.", counted(total as u64, "run"), bad.join("; ")))
+        }
     }
 }
 
@@ -316,7 +333,7 @@ mod tests {
         let mut comparison = sample::comparison(1, 2);
         assert!(text(&comparison).contains("All 2 runs completed."));
         comparison.modes[0].runs[1].outcome = Outcome::Failed { reason: "killed".into() };
-        assert!(text(&comparison).contains("Of 2 runs, 1 did not complete: sync with seed 2 failed."));
+        assert!(text(&comparison).contains("1 of 2 runs did not complete: sync with seed 2 failed."));
         comparison.target = None;
         assert!(text(&comparison).contains("Best test accuracy at the end: sync with"));
         assert!(text(&comparison).contains("over 1 of 2 runs"));

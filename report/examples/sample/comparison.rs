@@ -84,6 +84,7 @@ pub(crate) fn comparison(modes: usize, seeds: u64) -> Comparison {
         baselines: baselines(),
         class_counts: class_counts(),
         unused_examples: 37,
+        warnings: Vec::new(),
     }
 }
 

@@ -45,6 +45,9 @@ pub fn html(comparison: &Comparison) -> String {
         escape(&comparison.title),
         regular_rules()
     );
+    for warning in &comparison.warnings {
+        page.push_str(&format!("<p class=\"alert\" role=\"note\"><b>Warning:</b> {}</p>\n", escape(warning)));
+    }
     let findings: String =
         findings(comparison).iter().map(|finding| format!("<li>{}</li>\n", escape(finding))).collect();
     page.push_str(&format!("<ul class=\"findings\">\n{findings}</ul>\n<h2>Setting</h2>\n<dl>\n"));

@@ -50,6 +50,7 @@ fn every_text_is_escaped() {
     comparison.partition.clone_from(&evil);
     comparison.heterogeneity.clone_from(&evil);
     comparison.machine.clone_from(&evil);
+    comparison.warnings.push(evil.clone());
     for mode in &mut comparison.modes {
         mode.name.clone_from(&evil);
         mode.runs[0].outcome = Outcome::Failed { reason: evil.clone() };

@@ -299,6 +299,7 @@ impl Comparing {
             baselines,
             class_counts: rows.map(|row| row.iter().map(|&n| u64::from(n)).collect()).collect(),
             unused_examples: table.map_or(0, |table| table.unused() as u64),
+            warnings: Vec::new(),
         }
     }
 
