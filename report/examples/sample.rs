@@ -15,7 +15,7 @@ mod comparison;
 fn main() -> ExitCode {
     let Some(path) = std::env::args().nth(1) else {
         eprintln!(
-            "error: name the file to write, such as report.html, report.json, report.csv or report.txt"
+            "error: missing output file\nhint: pass report.html, report.json, report.csv or report.txt"
         );
         return ExitCode::from(2);
     };

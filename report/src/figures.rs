@@ -24,7 +24,7 @@ pub(crate) fn measured(unit: Unit, mean: Option<Mean>) -> String {
         Unit::Count | Unit::Plain | Unit::Loss => (1.0, ""),
         Unit::Duration => time_unit(value),
         Unit::Bytes => byte_unit(value),
-        Unit::Share => (0.01, " %"),
+        Unit::Share => (0.01, "%"),
     };
     let (value, half_width) = (value / divisor, half_width.map(|half| half / divisor));
     let decimals = match unit {
@@ -51,7 +51,7 @@ pub(crate) fn single(unit: Unit, value: f64) -> String {
 
 /// A share that was set and not measured, in percent without digits that say nothing.
 pub(crate) fn level(share: f64) -> String {
-    format!("{} %", short(share * 100.0))
+    format!("{}%", short(share * 100.0))
 }
 
 /// `1234567` as `1,234,567`.
@@ -152,9 +152,9 @@ mod tests {
         assert_eq!(measured(Unit::Count, mean(48_000.4, Some(1_200.0))), "48,000 ± 1,200");
         assert_eq!(measured(Unit::Count, mean(12.5, None)), "12.5");
         assert_eq!(measured(Unit::Bytes, mean(1.234e9, Some(4e7))), "1.23 ± 0.04 GB");
-        assert_eq!(measured(Unit::Share, mean(0.97712, Some(0.0005))), "97.71 ± 0.05 %");
+        assert_eq!(measured(Unit::Share, mean(0.97712, Some(0.0005))), "97.71 ± 0.05%");
         assert_eq!(measured(Unit::Plain, mean(2.0, Some(0.0))), "2.00 ± 0");
-        assert_eq!((level(0.97), level(0.9725)), ("97 %".into(), "97.25 %".into()));
+        assert_eq!((level(0.97), level(0.9725)), ("97%".into(), "97.25%".into()));
         assert_eq!((measured(Unit::Plain, None), single(Unit::Plain, f64::NAN)), ("–".into(), "–".into()));
         assert_eq!(
             [0.1, 0.000_316_23, 100.0, 0.0, 12_345_678.0].map(short),

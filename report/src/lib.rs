@@ -73,6 +73,42 @@ mod tests {
     }
 
     #[test]
+    fn a_script_that_reports_only_a_loss_shows_no_accuracy_and_no_placeholders() {
+        // With a single evaluation of equal loss, the vertical axis has no range.
+        for evaluations in [1, 49] {
+            let mut comparison = Comparison {
+                command: "windlass compare -- python train.py".into(),
+                rate_choice: RateChoice::Script,
+                data: String::new(),
+                train_examples: 1,
+                target: None,
+                baselines: Vec::new(),
+                ..sample::comparison(8, 2)
+            };
+            for mode in &mut comparison.modes {
+                (mode.rate, mode.rate_was_chosen) = (f64::NAN, false);
+                for run in &mut mode.runs {
+                    run.curve.truncate(evaluations);
+                    run.curve[0].loss = 2.5;
+                    run.curve.iter_mut().for_each(|point| point.accuracy = f64::NAN);
+                    run.client_contributions.iter_mut().for_each(|client| client.accuracy = None);
+                    (run.at_target, run.at_end) = (None, run.curve.last().map(Cost::from));
+                    run.best_accuracy = f64::NAN;
+                }
+            }
+            comparison.modes[0].runs[0].outcome = Outcome::TimedOut { after_s: 5 };
+            for text in rendered(&comparison) {
+                assert!(text.contains("best loss"), "{text}");
+                for word in
+                    ["ccuracy", "acc.", "erplexity", "NaN", "epoch", "1 training example", "lr", "reached"]
+                {
+                    assert!(!text.contains(word), "{word}: {text}");
+                }
+            }
+        }
+    }
+
+    #[test]
     fn a_mode_whose_runs_all_failed_is_reported_in_every_format() {
         for (failed_modes, target) in [(1, Some(0.97)), (1, None), (3, Some(0.97)), (3, None)] {
             let mut comparison = Comparison { target, ..sample::comparison(3, 2) };

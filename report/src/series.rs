@@ -48,9 +48,9 @@ pub(crate) fn series(comparison: &Comparison) -> Vec<Series<'_>> {
             names.len() - 1
         });
         let is_alone = comparison.modes.iter().filter(|other| other.name == mode.name).count() == 1;
-        let label = match is_alone {
+        let label = match is_alone || mode.rate.is_nan() {
             true => mode.name.clone(),
-            false => format!("{}, rate {}", mode.name, short(mode.rate)),
+            false => format!("{}, lr {}", mode.name, short(mode.rate)),
         };
         let same = labels.iter().filter(|other| **other == label).count();
         labels.push(label.clone());
@@ -61,10 +61,10 @@ pub(crate) fn series(comparison: &Comparison) -> Vec<Series<'_>> {
 }
 
 impl<'a> Series<'a> {
-    /// The rate, with a mark where it was chosen for this mode.
+    /// The rate, with a mark where it was chosen for this mode; empty for a script.
     pub(crate) fn rate(&self) -> String {
-        let own = if self.mode.rate_was_chosen { " own" } else { "" };
-        if self.mode.rate.is_nan() { "its own".to_owned() } else { format!("{}{own}", short(self.mode.rate)) }
+        let tuned = if self.mode.rate_was_chosen { " (tuned)" } else { "" };
+        if self.mode.rate.is_nan() { String::new() } else { format!("{}{tuned}", short(self.mode.rate)) }
     }
 
     /// All runs, however they ended.
@@ -158,7 +158,7 @@ pub(crate) fn missing<'a>(why: &str, rows: impl Iterator<Item = &'a Series<'a>>)
     if labels.is_empty() {
         String::new()
     } else {
-        format!(" Not shown, because {why}: {}.", labels.join(", "))
+        format!(" Not shown because {why}: {}.", labels.join(", "))
     }
 }
 
@@ -167,7 +167,7 @@ pub(crate) fn ending(outcome: &Outcome) -> String {
     match outcome {
         Outcome::Completed => "completed".to_owned(),
         Outcome::Diverged { reason } => format!("diverged: {reason}"),
-        Outcome::TimedOut { after_s } => format!("stopped after {after_s} s"),
+        Outcome::TimedOut { after_s } => format!("timed out after {after_s} s"),
         Outcome::Failed { reason } => format!("failed: {reason}"),
     }
 }
@@ -185,8 +185,8 @@ mod tests {
         comparison.modes.push(comparison.modes[3].clone());
         let all = series(&comparison);
         let labels: Vec<&str> = all.iter().map(|one| one.label.as_str()).collect();
-        assert_eq!(labels[0], "sync, rate 0.1");
-        assert_eq!(labels[3..], ["sync, rate 0.05", "sync, rate 0.05 (2)"]);
+        assert_eq!(labels[0], "sync, lr 0.1");
+        assert_eq!(labels[3..], ["sync, lr 0.05", "sync, lr 0.05 (2)"]);
         assert_eq!(all.iter().map(|one| one.colour).collect::<Vec<_>>(), [0, 1, 2, 0, 0]);
     }
 

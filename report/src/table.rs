@@ -45,6 +45,17 @@ pub(crate) struct Table {
 const GAP: usize = 2;
 
 impl Table {
+    /// Drops the columns that apply to no row, such as the learning rate of a script.
+    pub(crate) fn without_empty_columns(mut self) -> Self {
+        for column in (0..self.columns.len()).rev() {
+            if self.rows.iter().all(|row| row.cells[column].is_empty()) {
+                self.columns.remove(column);
+                self.rows.iter_mut().for_each(|row| drop(row.cells.remove(column)));
+            }
+        }
+        self
+    }
+
     /// The table within `width` columns of text: less important columns are left out, and a note says which;
     /// then the widest columns of words are folded.
     pub(crate) fn text(&self, width: usize) -> String {

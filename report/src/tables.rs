@@ -2,7 +2,7 @@
 
 use crate::data::{Comparison, Measure, Outcome, RunResult};
 use crate::figures::{Unit, grouped, level, measured, single};
-use crate::series::{Series, accuracy_of, ending, series};
+use crate::series::{Fate, Series, accuracy_of, ending, series};
 use crate::statistics::mean;
 use crate::table::{Column, Row, Table};
 
@@ -12,15 +12,20 @@ pub(crate) fn tables(comparison: &Comparison) -> Vec<Table> {
     let all_tables = [
         at_target(comparison, &all),
         at_end(Measure::of(comparison), &all),
-        incomplete(&all),
+        incomplete(comparison, &all),
         baselines(comparison),
         lost(&all),
     ];
-    all_tables.into_iter().flatten().filter(|table| !table.rows.is_empty()).collect()
+    all_tables
+        .into_iter()
+        .flatten()
+        .filter(|table| !table.rows.is_empty())
+        .map(Table::without_empty_columns)
+        .collect()
 }
 
-const INTERVALS: &str = "Means over the runs that are counted; ± is half the width of the 95 % Student t interval \
-                         over seeds, and is missing where there is one run.";
+const INTERVALS: &str = "Results are means over seeds. ± gives the 95% confidence interval (Student's t) and is \
+                         omitted for a single run.";
 
 fn row(one: &Series, cells: Vec<String>) -> Row {
     Row { series: Some(one.index), cells: [vec![one.mode.name.clone(), one.rate()], cells].concat() }
@@ -30,15 +35,15 @@ fn at_target(comparison: &Comparison, all: &[Series]) -> Option<Table> {
     let target = comparison.target?;
     let columns = vec![
         Column::left("mode", 0),
-        Column::left("rate", 0),
+        Column::left("lr", 0),
         Column::left("reached", 0),
         Column::right("time", 0),
         Column::right("steps", 2),
         Column::right("pushes", 5),
         Column::right("gradient evals.", 1),
-        Column::right("wire", 0),
-        Column::right("wire up", 6),
-        Column::right("wire down", 6),
+        Column::right("traffic", 0),
+        Column::right("upload", 6),
+        Column::right("download", 6),
         Column::right("payload", 4),
     ];
     let cells = |one: &Series| {
@@ -56,19 +61,19 @@ fn at_target(comparison: &Comparison, all: &[Series]) -> Option<Table> {
     };
     let mut notes = vec![
         format!(
-            "The target is {} test accuracy. The crossing is interpolated between evaluations on the best \
-             accuracy so far (McMahan et al., 2017).",
+            "The target is {} test accuracy. The point at which a run reaches it is interpolated between \
+             evaluations, using the best accuracy so far (McMahan et al., 2017).",
             level(target)
         ),
         INTERVALS.to_owned(),
     ];
     if all.iter().any(|one| one.reached().len() < one.runs().len()) {
         let note =
-            "Where not all runs reached the target, the mean is over those that did, and flatters the mode.";
+            "Runs that missed the target are excluded from the mean, which makes their mode look better.";
         notes.push(note.to_owned());
     }
     Some(Table {
-        title: "At the target",
+        title: "Cost to reach the target",
         columns,
         rows: all.iter().map(|one| row(one, cells(one))).collect(),
         notes,
@@ -79,15 +84,15 @@ fn at_end(measure: Measure, all: &[Series]) -> Option<Table> {
     let is_loss = measure == Measure::Loss;
     let columns = vec![
         Column::left("mode", 0),
-        Column::left("rate", 0),
+        Column::left("lr", 0),
         Column::left("completed", 0),
         Column::right(if is_loss { "loss" } else { "accuracy" }, 0),
-        Column::right(if is_loss { "perplexity" } else { "best accuracy" }, 4),
+        Column::right(if is_loss { "best loss" } else { "best accuracy" }, 4),
         Column::right("time", 0),
         Column::right("gradient evals.", 3),
-        Column::right("wire", 1),
+        Column::right("traffic", 1),
         Column::right("staleness", 1),
-        Column::right("95th percentile", 5),
+        Column::right("staleness p95", 5),
         Column::right("idle", 2),
     ];
     let idle = |run: &RunResult| mean(&run.idle_share).map_or(f64::NAN, |mean| mean.value);
@@ -98,7 +103,7 @@ fn at_end(measure: Measure, all: &[Series]) -> Option<Table> {
         ],
         Measure::Loss => [
             measured(Unit::Loss, one.at_end(|cost| cost.loss)),
-            measured(Unit::Plain, one.at_end(|cost| cost.loss.exp())),
+            measured(Unit::Loss, one.over_completed(best_loss)),
         ],
     };
     let cells = |one: &Series| {
@@ -118,35 +123,46 @@ fn at_end(measure: Measure, all: &[Series]) -> Option<Table> {
     let mut notes = vec![INTERVALS.to_owned()];
     if all.iter().any(|one| one.completed().len() < one.runs().len()) {
         notes
-            .push("Means are over the runs that completed; the others have a table of their own.".to_owned());
+            .push("Runs that did not complete are excluded from the means and listed separately.".to_owned());
     }
     Some(Table {
-        title: "At the end",
+        title: "Final results",
         columns,
         rows: all.iter().map(|one| row(one, cells(one))).collect(),
         notes,
     })
 }
 
-fn incomplete(all: &[Series]) -> Option<Table> {
+fn best_loss(run: &RunResult) -> f64 {
+    run.curve.iter().map(|point| point.loss).fold(f64::NAN, f64::min)
+}
+
+fn incomplete(comparison: &Comparison, all: &[Series]) -> Option<Table> {
+    let is_loss = Measure::of(comparison) == Measure::Loss;
     let columns = vec![
         Column::left("mode", 0),
-        Column::left("rate", 0),
+        Column::left("lr", 0),
         Column::right("seed", 0),
-        Column::left("what happened", 0),
-        Column::right("best accuracy", 2),
+        Column::left("outcome", 0),
+        Column::right(if is_loss { "best loss" } else { "best accuracy" }, 2),
         Column::left("target", 3),
     ];
     let mut rows = Vec::new();
     for one in all {
         for run in one.runs().iter().filter(|run| run.outcome != Outcome::Completed) {
-            let reached = if run.at_target.is_some() { "reached before" } else { "not reached" };
+            let reached = match (comparison.target, &run.at_target) {
+                (None, _) => "",
+                (_, Some(_)) => "reached",
+                (_, None) => "not reached",
+            };
+            let (unit, best) =
+                if is_loss { (Unit::Loss, best_loss(run)) } else { (Unit::Share, run.best_accuracy) };
             rows.push(row(
                 one,
                 vec![
                     run.seed.to_string(),
                     ending(&run.outcome),
-                    single(Unit::Share, run.best_accuracy),
+                    if best.is_finite() { single(unit, best) } else { String::new() },
                     reached.to_owned(),
                 ],
             ));
@@ -169,19 +185,19 @@ fn lost(all: &[Series]) -> Option<Table> {
     let is_federated = all.iter().any(Series::is_federated);
     let mut columns = vec![
         Column::left("mode", 0),
-        Column::left("rate", 0),
+        Column::left("lr", 0),
         Column::right("late pushes", 1),
         Column::right("wasted examples", 1),
-        Column::right("of computed", 0),
+        Column::right("wasted", 0),
     ];
     if is_federated {
         columns.extend([
-            Column::right("asked", 5),
+            Column::right("requested", 5),
             Column::right("aggregated", 0),
             Column::right("late", 2),
             Column::right("dropped", 2),
-            Column::right("never in", 0),
-            Column::right("acc. worst 10 %", 0),
+            Column::right("never aggregated", 3),
+            Column::right("acc. worst 10%", 0),
             Column::right("acc. others", 0),
         ]);
     }
@@ -201,36 +217,45 @@ fn lost(all: &[Series]) -> Option<Table> {
         }
         row(one, cells)
     });
-    let mut notes = vec!["Sums over all runs of a mode, also those that did not complete.".to_owned()];
+    let mut notes = vec!["Totals over all runs of a mode, including runs that did not complete.".to_owned()];
     if is_federated {
         notes.push(
-            "Aggregated, late and dropped: shares of the updates that clients were asked for. Never in: clients \
-             that were asked and never aggregated. Worst 10 %: the tenth of the clients with the smallest share \
-             aggregated; accuracy is that of the final model on their own data."
+            "Aggregated, late and dropped are percentages of the requested updates. Never aggregated counts the \
+             clients that were selected but never contributed to the model."
                 .to_owned(),
         );
     }
-    Some(Table { title: "Whose data was lost", columns, rows: rows.collect(), notes })
+    if all.iter().any(|one| accuracy_of(&one.worst_served().0).is_some()) {
+        notes.push(
+            "Worst 10% are the clients with the smallest fraction of aggregated updates. Their accuracy is that of \
+             the final model on their own held-out data."
+                .to_owned(),
+        );
+    }
+    Some(Table { title: "Late and dropped updates", columns, rows: rows.collect(), notes })
 }
 
 fn clients(one: &Series) -> Vec<String> {
     let fates = one.fates();
     if fates.is_empty() {
-        return vec!["–".to_owned(); 7];
+        return vec![String::new(); 7];
     }
     let asked: u64 = fates.iter().map(|fate| fate.asked).sum();
     let share =
         |count: u64| single(Unit::Share, if asked == 0 { f64::NAN } else { count as f64 / asked as f64 });
     let never = fates.iter().filter(|fate| fate.asked > 0 && fate.aggregated == 0).count();
     let (worst, others) = one.worst_served();
+    let accuracy = |fates: &[Fate]| {
+        accuracy_of(fates).map_or_else(String::new, |mean| measured(Unit::Share, Some(mean)))
+    };
     vec![
         grouped(asked),
         share(fates.iter().map(|fate| fate.aggregated).sum()),
         share(fates.iter().map(|fate| fate.late).sum()),
         share(fates.iter().map(|fate| fate.dropped).sum()),
         format!("{never} of {}", fates.len()),
-        measured(Unit::Share, accuracy_of(&worst)),
-        measured(Unit::Share, accuracy_of(&others)),
+        accuracy(&worst),
+        accuracy(&others),
     ]
 }
 
@@ -255,7 +280,7 @@ mod tests {
             (all[0].rows[1].cells[2].as_str(), all[1].rows[1].cells[2].as_str()),
             ("2 of 3", "2 of 3")
         );
-        assert!(all[0].notes.iter().any(|note| note.contains("flatters")));
+        assert!(all[0].notes.iter().any(|note| note.contains("excluded")));
     }
 
     #[test]

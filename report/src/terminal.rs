@@ -20,7 +20,7 @@ pub fn terminal(comparison: &Comparison, width: usize) -> String {
     parts.push(
         facts.iter().map(|(name, value)| hanging(&format!("{name:longest$}  "), value, width)).collect(),
     );
-    parts.push(format!("Repeat it:  {}\n", comparison.command));
+    parts.push(format!("Command:  {}\n", comparison.command));
     parts.join("\n")
 }
 

@@ -9,7 +9,7 @@ use crate::statistics::{Mean, mean};
 pub(crate) fn findings(comparison: &Comparison) -> Vec<String> {
     let all = series(comparison);
     if all.is_empty() {
-        return vec!["No mode was run.".to_owned()];
+        return vec!["No modes were run.".to_owned()];
     }
     let mut findings: Vec<String> = all.iter().filter_map(without_result).collect();
     match comparison.target {
@@ -34,13 +34,13 @@ pub(crate) fn facts(comparison: &Comparison) -> Vec<(&'static str, String)> {
             "Processes",
             format!("{}, {}", counted(comparison.workers, "worker"), counted(comparison.servers, "server")),
         ),
-        ("Budget", budget(comparison.budget_passes)),
+        ("Budget", budget(comparison)),
         ("Seeds", comparison.seeds.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")),
         ("Learning rate", rate_choice(&comparison.rate_choice)),
     ];
     if comparison.unused_examples > 0 {
         let unused = counted(comparison.unused_examples, "training example");
-        facts.push(("Left out", format!("{unused} went to no client")));
+        facts.push(("Unused data", format!("{unused} not assigned to any client")));
     }
     if let Some(target) = comparison.target {
         facts.push(("Target", format!("{} test accuracy", level(target))));
@@ -52,10 +52,12 @@ pub(crate) fn facts(comparison: &Comparison) -> Vec<(&'static str, String)> {
 }
 
 fn data(comparison: &Comparison) -> String {
-    let train = counted(comparison.train_examples, "example");
+    let train = counted(comparison.train_examples, "training example");
     match comparison.data.as_str() {
-        "" => format!("{train} to train on"),
-        name => format!("{name}: {train} to train on, {} to test on", grouped(comparison.test_examples)),
+        // The plan of a script that does not report the size of its data holds 1 as a placeholder.
+        "" if comparison.train_examples <= 1 => String::new(),
+        "" => train,
+        name => format!("{name}: {train}, {}", counted(comparison.test_examples, "test example")),
     }
 }
 
@@ -66,20 +68,23 @@ fn partition(comparison: &Comparison) -> String {
     }
 }
 
-fn budget(passes: f64) -> String {
-    match passes.is_finite() {
-        true => format!("{} passes over the training data in each run", short(passes)),
-        false => "what the script trains".to_owned(),
+fn budget(comparison: &Comparison) -> String {
+    match comparison.budget_passes {
+        epochs if comparison.rate_choice == RateChoice::Script || !epochs.is_finite() => {
+            "set by the script".to_owned()
+        }
+        1.0 => "1 epoch per run".to_owned(),
+        epochs => format!("{} epochs per run", short(epochs)),
     }
 }
 
 fn rate_choice(choice: &RateChoice) -> String {
     match choice {
-        RateChoice::Common { rate } => format!("{}, common to all modes", short(*rate)),
-        RateChoice::Script => "that of the script".to_owned(),
+        RateChoice::Common { rate } => format!("{} for all modes", short(*rate)),
+        RateChoice::Script => "set by the script".to_owned(),
         RateChoice::Auto { grid, validation_examples, gradient_evaluations, seconds } => format!(
-            "chosen for each mode from {} on {}; the search took {} gradient evaluations and {}, which are in no \
-             other figure",
+            "tuned per mode over {} on {}; the search took {} gradient evaluations and {}, which the results do not \
+             include",
             grid.iter().map(|rate| short(*rate)).collect::<Vec<_>>().join(", "),
             counted(*validation_examples, "validation example"),
             grouped(*gradient_evaluations),
@@ -103,25 +108,26 @@ fn first_at_target(all: &[Series], target: f64) -> Vec<String> {
         findings.push(format!("No mode reached {name} test accuracy with every seed."));
         ranked = all.iter().filter(|one| one.reached().len() == most).collect();
     }
-    let measures: [(&str, Unit, Field); 3] = [
-        ("in time", Unit::Seconds, |cost| cost.seconds),
-        ("in bytes on the wire", Unit::Bytes, |cost| cost.wire_bytes()),
-        ("in gradient evaluations", Unit::Count, |cost| cost.gradient_evaluations),
+    let measures: [(&str, &str, Unit, Field); 3] = [
+        ("Shortest time", "Time", Unit::Seconds, |cost| cost.seconds),
+        ("Least network traffic", "Network traffic", Unit::Bytes, |cost| cost.wire_bytes()),
+        ("Fewest gradient evaluations", "Gradient evaluations", Unit::Count, |cost| {
+            cost.gradient_evaluations
+        }),
     ];
-    for (words, unit, field) in measures {
+    for (superlative, quantity, unit, field) in measures {
         let mut order: Vec<(&Series, Mean)> =
             ranked.iter().filter_map(|one| Some((*one, one.at_target(field)?))).collect();
         order.sort_by(|a, b| a.1.value.total_cmp(&b.1.value));
         let Some((first, best)) = order.first() else { continue };
-        let first_at = if all.len() > 1 { "First at" } else { "At" };
-        let mut text =
-            format!("{first_at} {name} {words}: {} with {}", first.label, measured(unit, Some(*best)));
+        let heading = if all.len() > 1 { superlative } else { quantity };
+        let mut text = format!("{heading} to {name}: {} with {}", first.label, measured(unit, Some(*best)));
         if let Some((second, next)) = order.get(1) {
-            text.push_str(&format!("; next {} with {}", second.label, measured(unit, Some(*next))));
+            text.push_str(&format!(", followed by {} with {}", second.label, measured(unit, Some(*next))));
             text.push_str(match overlap(best, next) {
-                Some(true) => ". Their intervals overlap, so the order may be chance",
+                Some(true) => ". The confidence intervals overlap, so the ranking may be due to chance",
                 Some(false) => "",
-                None => ". With one run each, the order may be chance",
+                None => ". With one run per mode, the ranking may be due to chance",
             });
         }
         findings.push(text + ".");
@@ -130,8 +136,7 @@ fn first_at_target(all: &[Series], target: f64) -> Vec<String> {
     let counts = others.map(|one| format!("{} ({} of {})", one.label, one.reached().len(), one.runs().len()));
     let counts: Vec<String> = counts.collect();
     if !counts.is_empty() {
-        findings
-            .push(format!("Not ranked, because not every run reached the target: {}.", counts.join(", ")));
+        findings.push(format!("Not ranked because not every run reached the target: {}.", counts.join(", ")));
     }
     findings
 }
@@ -152,7 +157,7 @@ fn best_at_end(all: &[Series]) -> Option<String> {
         runs => format!(" over {runs} of {} runs", one.runs().len()),
     };
     Some(format!(
-        "Best test accuracy at the end: {} with {}{runs}.",
+        "Best final test accuracy: {} with {}{runs}.",
         one.label,
         measured(Unit::Share, Some(accuracy))
     ))
@@ -164,7 +169,7 @@ fn least_at_end(all: &[Series]) -> Option<String> {
         .filter_map(|one| Some((one, one.at_end(|cost| cost.loss)?)))
         .min_by(|a, b| a.1.value.total_cmp(&b.1.value));
     let (one, loss) = least?;
-    Some(format!("Least test loss at the end: {} with {}.", one.label, measured(Unit::Loss, Some(loss))))
+    Some(format!("Lowest final test loss: {} with {}.", one.label, measured(Unit::Loss, Some(loss))))
 }
 
 fn against_baselines(comparison: &Comparison, all: &[Series]) -> Option<String> {
@@ -181,8 +186,8 @@ fn against_baselines(comparison: &Comparison, all: &[Series]) -> Option<String> 
     let described = described.collect::<Vec<_>>().join(", ");
     let (low, high) = (single(Unit::Share, low), single(Unit::Share, high));
     Some(match low == high {
-        true => format!("Test accuracy at the end was {low}; for comparison: {described}."),
-        false => format!("The modes ended between {low} and {high}; for comparison: {described}."),
+        true => format!("Final test accuracy was {low}. Baselines: {described}."),
+        false => format!("Final test accuracy ranged from {low} to {high}. Baselines: {described}."),
     })
 }
 
@@ -197,8 +202,8 @@ fn losses(one: &Series) -> Option<String> {
         return None;
     }
     let runs = counted(one.runs().len() as u64, "run");
-    let share = share.map_or(String::new(), |share| format!(", {} of all", single(Unit::Share, share)));
-    let mut text = format!("Lost to stragglers by {}, over {runs}: ", one.label);
+    let share = share.map_or(String::new(), |share| format!(", {} of the total", single(Unit::Share, share)));
+    let mut text = format!("Work lost to stragglers in {} over {runs}: ", one.label);
     if asked == 0 {
         let noun = if pushes == 1 { "late push" } else { "late pushes" };
         text.push_str(&format!("{} {noun} ({}{share})", grouped(pushes), counted(wasted, "example")));
@@ -206,15 +211,15 @@ fn losses(one: &Series) -> Option<String> {
     }
     let vain = match wasted {
         0 => String::new(),
-        _ => format!(" ({} computed in vain{share})", counted(wasted, "example")),
+        _ => format!(" ({} wasted{share})", counted(wasted, "example")),
     };
     let never = fates.iter().filter(|fate| fate.asked > 0 && fate.aggregated == 0).count();
     let never = match never {
-        0 => "every client that was asked got into the model at least once".to_owned(),
-        _ => format!("{never} of {} never got into the model", counted(fates.len() as u64, "client")),
+        0 => "every selected client contributed at least once".to_owned(),
+        _ => format!("{never} of {} never contributed", counted(fates.len() as u64, "client")),
     };
     text.push_str(&format!(
-        "of {} asked for, {} came late and {} not at all{vain}; {never}",
+        "of {} requested, {} arrived late and {} never arrived{vain}; {never}",
         counted(asked, "update"),
         grouped(late),
         grouped(dropped),
@@ -222,7 +227,7 @@ fn losses(one: &Series) -> Option<String> {
     let (worst, others) = one.worst_served();
     if let (Some(worst), Some(others)) = (accuracy_of(&worst), accuracy_of(&others)) {
         text.push_str(&format!(
-            ". The tenth of the clients that lost most has {} accuracy, the others {}",
+            ". Accuracy is {} on the 10% of clients that lost the most updates and {} on the others",
             measured(Unit::Share, Some(worst)),
             measured(Unit::Share, Some(others))
         ));
@@ -239,10 +244,10 @@ fn idleness(all: &[Series]) -> Option<String> {
     order.sort_by(|a, b| b.1.total_cmp(&a.1));
     let (most, least) = (order.first()?, order.last()?);
     if most.0.index == least.0.index {
-        return Some(format!("Workers waited {} of their time.", single(Unit::Share, most.1)));
+        return Some(format!("Workers were idle {} of the time.", single(Unit::Share, most.1)));
     }
     Some(format!(
-        "Workers waited most in {} ({} of their time) and least in {} ({}).",
+        "Worker idle time was highest in {} ({}) and lowest in {} ({}).",
         most.0.label,
         single(Unit::Share, most.1),
         least.0.label,
@@ -273,7 +278,7 @@ fn failures(all: &[Series]) -> Option<String> {
             let word = match run.outcome {
                 Outcome::Completed => "completed",
                 Outcome::Diverged { .. } => "diverged",
-                Outcome::TimedOut { .. } => "was stopped by its time limit",
+                Outcome::TimedOut { .. } => "timed out",
                 Outcome::Failed { .. } => "failed",
             };
             format!("{} with seed {} {word}", one.label, run.seed)
@@ -308,12 +313,13 @@ mod tests {
         }
         let (first, next) = (comparison.modes[1].name.clone(), comparison.modes[2].name.clone());
         let found = text(&comparison);
-        let right = format!("in time: {first} with 10.0 ± 0.2 s; next {next} with 20.0 ± 0.2 s.");
+        let right =
+            format!("Shortest time to 97%: {first} with 10.0 ± 0.2 s, followed by {next} with 20.0 ± 0.2 s.");
         assert!(found.contains(&right), "{found}");
         // A mode that reached the target with two seeds of three is not ranked, however fast.
         comparison.modes[1].runs[0].at_target = None;
         let found = text(&comparison);
-        assert!(found.contains(&format!("in time: {next} with")), "{found}");
+        assert!(found.contains(&format!("Shortest time to 97%: {next} with")), "{found}");
         assert!(found.contains(&format!("not every run reached the target: {first} (2 of 3).")), "{found}");
     }
 
@@ -325,7 +331,7 @@ mod tests {
                 run.at_target = Some(Cost { seconds, ..Cost::default() });
             }
         }
-        assert!(text(&comparison).contains("the order may be chance"));
+        assert!(text(&comparison).contains("the ranking may be due to chance"));
     }
 
     #[test]
@@ -335,9 +341,9 @@ mod tests {
         comparison.modes[0].runs[1].outcome = Outcome::Failed { reason: "killed".into() };
         assert!(text(&comparison).contains("1 of 2 runs did not complete: sync with seed 2 failed."));
         comparison.target = None;
-        assert!(text(&comparison).contains("Best test accuracy at the end: sync with"));
+        assert!(text(&comparison).contains("Best final test accuracy: sync with"));
         assert!(text(&comparison).contains("over 1 of 2 runs"));
         comparison.modes.clear();
-        assert_eq!(text(&comparison), "No mode was run.");
+        assert_eq!(text(&comparison), "No modes were run.");
     }
 }

@@ -58,9 +58,9 @@ pub(crate) fn comparison(modes: usize, seeds: u64) -> Comparison {
     Comparison {
         title: "Training modes on MNIST with slow workers".to_owned(),
         command: "windlass compare --model 2nn --modes sync,sync:backup=1,ssp:4,async,fedavg --clients 100 \
-                  --partition dirichlet:0.3 --seeds 1,2,3 --target 0.97 --rates common,auto"
+                  --partition dirichlet:0.3 --seeds 1,2,3 --target 0.97 --lr auto"
             .to_owned(),
-        model: "2nn (784-200-200-10, 199,210 values)".to_owned(),
+        model: "2nn (784-200-200-10, 199,210 parameters)".to_owned(),
         data: "MNIST".to_owned(),
         train_examples: TRAIN_EXAMPLES,
         test_examples: 10_000,
@@ -171,14 +171,9 @@ fn baselines() -> Vec<Baseline> {
             "pooled sequential SGD",
             0.9813,
             curve(28e3, 0.9813),
-            "one process, all data, rate 0.1, 8 passes",
+            "one process, all data, lr 0.1, 8 epochs",
         ),
-        baseline(
-            "best client alone",
-            0.861,
-            Vec::new(),
-            "client 14, 600 examples, 8 passes over all data's worth",
-        ),
+        baseline("best client alone", 0.861, Vec::new(), "client 14, 600 examples, 800 epochs"),
         baseline("mean of clients alone", 0.612, Vec::new(), "over 100 clients, each on its own examples"),
     ]
 }

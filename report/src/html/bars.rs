@@ -8,7 +8,7 @@ use crate::figures::{Unit, short, single};
 use crate::series::{Series, missing};
 use crate::statistics::mean;
 
-const NOTHING: &str = "no run of theirs completed and measured it";
+const NOTHING: &str = "no completed run measured it";
 
 /// The bars of one row of the comparison.
 struct Group<'a> {
@@ -46,13 +46,12 @@ pub(crate) fn idle(all: &[Series]) -> Option<Figure> {
     if groups.is_empty() {
         return None;
     }
-    let caption = "One bar for each worker, worker 0 at the top: the share of its time in which it waited for the \
-                   servers or for other workers, as the mean over seeds; the line across its end goes from the \
-                   least to the greatest. Shorter is better; a short bar among long ones is a worker \
-                   that the others wait for.";
+    let caption = "Each bar is one worker, with worker 0 at the top. It shows the fraction of time spent waiting for \
+                   servers or other workers, averaged over seeds; the whisker spans the minimum and maximum. Shorter \
+                   is better. A short bar among long ones is a straggler that the other workers wait for.";
     let caption = format!("{caption}{}", missing(NOTHING, all.iter().filter(|one| workers(one).is_empty())));
-    let draw = |canvas: &Canvas| drawing(canvas, &groups, "share of time spent waiting (%)", 100.0);
-    Some(Figure::new("Idle share of each worker", String::new(), caption, draw))
+    let draw = |canvas: &Canvas| drawing(canvas, &groups, "idle time (%)", 100.0);
+    Some(Figure::new("Idle time per worker", String::new(), caption, draw))
 }
 
 fn workers(one: &Series) -> Vec<Bar> {
@@ -75,9 +74,9 @@ pub(crate) fn staleness(all: &[Series]) -> Option<Figure> {
     }
     let longest = |bar: &Bar| bar.behind.unwrap_or(0.0).max(bar.ends.map_or(bar.value, |ends| ends.1));
     let high = groups.iter().flat_map(|group| &group.bars).map(longest).fold(1.0, f64::max);
-    let caption = "How many versions older than the newest the values were that a pushed gradient had been computed \
-                   on. The dark bar is the mean and the light bar the 95th percentile, each as the mean over \
-                   seeds; the numbers say both. Zero means that every gradient was fresh.";
+    let caption = "Staleness is the number of model updates between the parameters that a gradient was computed on and \
+                   the parameters that it was applied to. The dark bar and the first number are the mean; the light \
+                   bar and the second number are the 95th percentile. Both are averaged over seeds.";
     let caption = format!("{caption}{}", missing(NOTHING, all.iter().filter(|one| stale(one).is_none())));
     let draw = |canvas: &Canvas| drawing(canvas, &groups, "staleness (versions)", high);
     Some(Figure::new("Staleness of applied pushes", String::new(), caption, draw))

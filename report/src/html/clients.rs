@@ -19,11 +19,11 @@ pub(crate) fn contributions(all: &[Series]) -> Option<Figure> {
     let legend = [("fill", "aggregated"), ("faint", "late"), ("gone", "dropped")]
         .map(|(class, words)| entry(&swatch(class), 14, words, ""))
         .concat();
-    let caption = "One column for each client, in the same order in every strip and summed over all runs: updates \
-                   that it was asked for, and what became of them. A column with little of the mode's full colour \
-                   is a client whose data hardly got into the model.";
+    let caption = "Each column is one client and shows the outcome of its requested updates, summed over all runs. \
+                   Clients are in the same order for every mode. A column with little solid color is a client whose \
+                   data barely contributed to the model.";
     let draw = |canvas: &Canvas| strips_drawing(canvas, &strips);
-    Some(Figure::new("Whose data was lost", legend, caption.to_owned(), draw))
+    Some(Figure::new("Update outcomes per client", legend, caption.to_owned(), draw))
 }
 
 fn strips_drawing(canvas: &Canvas, strips: &[(&Series, Vec<Fate>)]) -> Drawing {
@@ -101,11 +101,11 @@ pub(crate) fn accuracies(all: &[Series]) -> Option<Figure> {
         return None;
     }
     let legend = rows.iter().map(|(one, _)| marker_entry(one)).collect();
-    let caption = "Each marker is one client: the accuracy of the final model on that client's own test examples, \
-                   as the mean over seeds, with the clients of each mode sorted from worst to best. A row of \
-                   markers that hangs down on the left serves some clients much worse than others.";
+    let caption = "Each marker is the accuracy of the final model on one client's held-out examples, averaged over \
+                   seeds. Clients are sorted from worst to best within each mode. A steep drop on the left means that \
+                   the model is much less accurate for some clients than for others.";
     let draw = |canvas: &Canvas| dots_drawing(canvas, &rows);
-    Some(Figure::new("Accuracy for each client", legend, caption.to_owned(), draw))
+    Some(Figure::new("Accuracy per client", legend, caption.to_owned(), draw))
 }
 
 fn dots_drawing(canvas: &Canvas, rows: &[(&Series, Vec<f64>)]) -> Drawing {
@@ -116,16 +116,8 @@ fn dots_drawing(canvas: &Canvas, rows: &[(&Series, Vec<f64>)]) -> Drawing {
     let count = rows.iter().map(|(_, values)| values.len()).max().unwrap_or(1);
     let y = Axis::round(low, high, canvas.pick(7, 5), bottom - 4.0, top);
     let x = Axis::new(Scale::Linear, 0.0, count as f64 + 1.0, left, right);
-    let mut body =
-        axis_left(&y, canvas.pick(7, 5), short, left, right, "accuracy on the client's examples (%)");
-    body.push_str(&axis_below(
-        &x,
-        canvas.pick(8, 4),
-        short,
-        top,
-        bottom,
-        "clients, from the worst served to the best",
-    ));
+    let mut body = axis_left(&y, canvas.pick(7, 5), short, left, right, "held-out accuracy (%)");
+    body.push_str(&axis_below(&x, canvas.pick(8, 4), short, top, bottom, "clients, sorted by accuracy"));
     let radius = canvas.pick(3.0, 2.2);
     for (one, values) in rows {
         body.push_str(&format!("<g class=\"{} dots\">\n", colour(one)));

@@ -22,18 +22,17 @@ impl Spent {
     fn words(self) -> (&'static str, &'static str, &'static str) {
         match self {
             Self::Time => {
-                ("time", "time since the first step (s)", "Further left is faster on this machine.")
+                ("time", "time since the first step (s)", "Curves further left train faster on this machine.")
             }
             Self::WireBytes => (
-                "bytes on the wire",
-                "bytes on the wire, up and down (log scale)",
-                "Further left needs less traffic; each grid line is a multiple of the one before.",
+                "network traffic",
+                "upload and download (log scale)",
+                "Curves further left use less network traffic. The horizontal axis is logarithmic.",
             ),
             Self::GradientEvaluations => (
                 "gradient evaluations",
                 "gradient evaluations (examples)",
-                "Further left learns more from each example computed, however long it waited; this does not depend \
-                 on the machine's speed.",
+                "Curves further left are more sample-efficient. Time spent waiting does not count here.",
             ),
         }
     }
@@ -77,7 +76,7 @@ pub(crate) fn accuracy(comparison: &Comparison, all: &[Series], spent: Spent) ->
         return None;
     }
     let (against, name, reading) = spent.words();
-    let title = format!("{} against {against}", if measure == Measure::Loss { "Loss" } else { "Accuracy" });
+    let title = format!("{} vs. {against}", if measure == Measure::Loss { "Loss" } else { "Accuracy" });
     let mut legend: String = all.iter().map(line_entry).collect();
     if let Some(target) = comparison.target {
         let swatch = "<path class=\"target\" d=\"M1 7H39\"/>";
@@ -92,22 +91,23 @@ pub(crate) fn accuracy(comparison: &Comparison, all: &[Series], spent: Spent) ->
         Measure::Loss => lowest_of_losses(&lines),
     };
     let mut caption = String::from(
-        "Thick lines are means over the seeds that completed, as far as all of them go; thin lines are single \
-         runs. ",
+        "Thin lines are individual runs. Thick lines are the mean of the completed runs, over the range that all \
+         of them cover. ",
     );
     if lines.iter().any(|lines| lines.runs.iter().any(|(_, completed)| !completed)) {
-        caption.push_str("A cross ends a run that did not complete. ");
+        caption.push_str("A cross marks the end of a run that did not complete. ");
     }
     caption.push_str(reading);
     caption.push_str(if measure == Measure::Loss {
-        " The vertical axis does not begin at zero, and early evaluations lie above it."
+        " The vertical axis does not start at zero, and early evaluations may lie above its range."
     } else if ends.0 > 1.0 {
-        " The vertical axis does not begin at zero, and early evaluations lie below it."
+        " The vertical axis does not start at zero, and early evaluations may lie below its range."
     } else {
         ""
     });
     let is_empty = |lines: &&Lines| lines.runs.iter().all(|(curve, _)| curve.is_empty());
-    caption.push_str(&missing("nothing was evaluated", lines.iter().filter(is_empty).map(|lines| lines.one)));
+    caption
+        .push_str(&missing("there are no evaluations", lines.iter().filter(is_empty).map(|lines| lines.one)));
     let draw = |canvas: &Canvas| drawing(canvas, comparison, &lines, spent, name, ends);
     Some(Figure::new(&title, legend, caption, draw))
 }
@@ -204,9 +204,11 @@ fn drawing(
     let extra = comparison.baselines.iter().map(|baseline| baseline.accuracy).chain(comparison.target);
     let (_, y_high) = ends(&mut all.iter().map(|at| at.1).chain(extra.map(|share| share * 100.0)));
     let x = Axis::new(spent.scale(), x_low, x_high, left, right);
-    let (y_high, y_name) =
-        (high.unwrap_or(y_high), if high.is_some() { "test loss" } else { "test accuracy (%)" });
-    let y = Axis::round(low, y_high, canvas.pick(8, 6), bottom, top);
+    let y_name = match Measure::of(comparison) {
+        Measure::Accuracy => "test accuracy (%)",
+        Measure::Loss => "test loss",
+    };
+    let y = Axis::round(low, high.unwrap_or(y_high), canvas.pick(8, 6), bottom, top);
     let mut body = axis_left(&y, canvas.pick(8, 6), short, left, right, y_name);
     body.push_str(&axis_below(&x, canvas.pick(7, 4), spent.tick(), top, bottom, name));
     let labels = references(canvas, comparison, &y, (left, right), &mut body);

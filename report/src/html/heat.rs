@@ -28,9 +28,8 @@ pub(crate) fn partition(counts: &[Vec<u64>], remark: &str) -> Option<Figure> {
         steps.iter().map(|(share, count)| entry(&swatch(*share), 14, &grouped(*count), "")).collect();
     legend.insert_str(0, "<li>examples:</li>");
     let caption = format!(
-        "Each column is a client and each row a class: the stronger, the more examples of that class the client holds \
-         ({remark}). Even shades would mean that all clients hold alike; single strong cells in a column mean that a client \
-         knows few classes."
+        "Each column is a client and each row is a class ({remark}). A stronger color means more examples. Uniform \
+         color indicates IID data; a column with a few strong cells is a client that holds only a few classes."
     );
     let draw = |canvas: &Canvas| drawing(canvas, counts, classes, most);
     Some(Figure::new("Examples by client and class", legend, caption, draw))

@@ -50,11 +50,11 @@ pub fn html(comparison: &Comparison) -> String {
     }
     let findings: String =
         findings(comparison).iter().map(|finding| format!("<li>{}</li>\n", escape(finding))).collect();
-    page.push_str(&format!("<ul class=\"findings\">\n{findings}</ul>\n<h2>Setting</h2>\n<dl>\n"));
+    page.push_str(&format!("<ul class=\"findings\">\n{findings}</ul>\n<h2>Setup</h2>\n<dl>\n"));
     for (name, value) in facts(comparison) {
         page.push_str(&format!("<dt>{}</dt><dd>{}</dd>\n", escape(name), escape(&value)));
     }
-    page.push_str(&format!("</dl>\n<pre>{}</pre>\n<h2>Tables</h2>\n", escape(&comparison.command)));
+    page.push_str(&format!("</dl>\n<pre>{}</pre>\n<h2>Results</h2>\n", escape(&comparison.command)));
     for (i, table) in tables(comparison).iter().enumerate() {
         page.push_str(&table_html(table, i + 1, &all));
     }
@@ -67,9 +67,9 @@ pub fn html(comparison: &Comparison) -> String {
         page.push_str("</div>\n");
     }
     page.push_str(
-        "<footer>Bytes are decimal (1 MB is a million bytes). Bytes on the wire are UDP payload with all protocol \
-         overhead; payload is gradients, updates and values alone. Gradient evaluations are examples whose \
-         gradients were computed, also those that were lost.</footer>\n</body>\n</html>\n",
+        "<footer>Byte units are decimal (1 MB is one million bytes). Traffic is UDP payload, including QUIC and \
+         Windlass overhead. Payload counts only gradients, updates and parameters. Gradient evaluations count the \
+         examples for which a gradient was computed, including work that was discarded.</footer>\n</body>\n</html>\n",
     );
     page
 }
@@ -131,7 +131,7 @@ fn table_html(table: &Table, number: usize, all: &[Series]) -> String {
         (0..table.columns.len()).filter(|i| is_left_out(*i)).map(|i| table.columns[i].heading).collect();
     if !left_out.is_empty() {
         let words = escape(&left_out.join(", "));
-        html.push_str(&format!("<p class=\"note print-only\">Not shown on paper: {words}.</p>\n"));
+        html.push_str(&format!("<p class=\"note print-only\">Omitted in print: {words}.</p>\n"));
     }
     html + "</section>\n"
 }

@@ -91,8 +91,8 @@ fn a_mode_that_cannot_be_drawn_is_named() {
     run.curve.clear();
     let page = html(&comparison);
     check(&page);
-    assert_eq!(page.matches("Not shown, because nothing was evaluated: sync:backup=1.").count(), 3);
-    assert_eq!(page.matches("completed and measured it: sync:backup=1.").count(), 2);
+    assert_eq!(page.matches("Not shown because there are no evaluations: sync:backup=1.").count(), 3);
+    assert_eq!(page.matches("no completed run measured it: sync:backup=1.").count(), 2);
 }
 
 #[test]

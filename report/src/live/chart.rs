@@ -44,7 +44,7 @@ impl Chart<'_> {
             line.points = averaged(&line.points, most.clamp(2, LINE_POINTS));
         }
         if lines.iter().all(|line| line.points.is_empty()) {
-            return note(&format!("{}: nothing lies in this range.", self.title));
+            return note(&format!("{}: no data in this range.", self.title));
         }
         let legend = (0..lines.len()).map(|i| legend_entry(&lines, i)).collect();
         let figure = Figure::new(self.title, legend, self.caption.into(), |canvas| self.draw(canvas, &lines));

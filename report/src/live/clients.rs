@@ -28,17 +28,19 @@ fn shown(run: &LiveRun) -> String {
 fn accuracies(run: &LiveRun) -> String {
     let mut sorted = Vec::from_iter(run.clients.iter().filter_map(|client| client.accuracy));
     if sorted.is_empty() {
-        return note("A run with --client-holdout shows the accuracy over clients here when it is done.");
+        return note(
+            "Runs of a built-in model with --client-holdout show per-client results here when they finish.",
+        );
     }
     sorted.sort_by(f64::total_cmp);
     let points =
         (1..).zip(&sorted).map(|(i, share)| (100.0 * f64::from(i) / sorted.len() as f64, 100.0 * share));
     let chart = Chart {
-        title: "Accuracy over clients",
-        x: ("% of clients, the worst first", short),
+        title: "Accuracy per client",
+        x: ("% of clients, sorted by accuracy", short),
         y: "%",
         has_zero: false,
-        caption: &format!("The result on the held-out examples of {}.", shown(run)),
+        caption: &format!("The final model, evaluated on the held-out examples of {}.", shown(run)),
         marks: &[],
         view: &View::default(),
     };
@@ -61,11 +63,19 @@ fn rows(run: &LiveRun, view: &View) -> String {
             Cell::count(Some(client.late)),
             Cell::count(Some(client.dropped)),
             Cell::number(Unit::Loss, client.loss),
-            Cell::number(Unit::Share, client.accuracy),
+            Cell::optional(Unit::Share, client.accuracy),
             Cell::text(&largest_classes(client)),
         ]
     });
-    let heads =
-        ["client", "examples", "used", "late", "dropped out", "last loss", "accuracy", "largest classes"];
-    table("Clients", heads, rows, &format!("The table has {}.", shown(run))) + &pages
+    let heads = [
+        "client",
+        "examples",
+        "aggregated",
+        "late",
+        "dropped out",
+        "last loss",
+        "accuracy",
+        "largest classes",
+    ];
+    table("Clients", heads, rows, &format!("The table lists {}.", shown(run))) + &pages
 }

@@ -18,8 +18,8 @@ const CURVES: [(&str, &str, &str, Values); 6] = [
     ("accuracy", "Test accuracy", "%", Values::Test(|at| Some(at.accuracy? * 100.0))),
     ("loss", "Training loss", "mean loss", Values::Training(|at| at.loss)),
     ("test-loss", "Test loss", "mean loss", Values::Test(|at| at.loss)),
-    ("speed", "Speed", "steps/s", Values::Training(|at| at.steps_per_s)),
-    ("rate", "Learning rate of the servers", "rate", Values::Training(|at| at.rate)),
+    ("speed", "Throughput", "steps/s", Values::Training(|at| at.steps_per_s)),
+    ("rate", "Server learning rate", "learning rate", Values::Training(|at| at.rate)),
     ("staleness", "Staleness", "versions", Values::Training(|at| at.staleness)),
 ];
 
@@ -30,7 +30,8 @@ pub(super) fn sections(run: &LiveRun, view: &View) -> Vec<Section> {
         [at, Cell::dotted(mark.kind, mark.kind), Cell::words(&mark.what)]
     };
     let rows = run.marks.iter().rev().map(row);
-    let events = table("What has happened", ["at", "mark", "event"], rows, "The curves have the same marks.");
+    let events =
+        table("Events", ["time", "type", "event"], rows, "These events are also marked in the charts.");
     [charts(&[run], &run.marks, view), vec![Section::new("events", events), models(run)]].concat()
 }
 
@@ -53,10 +54,11 @@ pub(super) fn charts(runs: &[&LiveRun], marks: &[Mark], view: &View) -> Vec<Sect
 pub(super) fn models(run: &LiveRun) -> Section {
     let rows = run.models.iter().map(|model| {
         let link = Cell::link(&format!("{}/models/{}", address(run), model.file), &model.file);
-        [link, Cell::bytes(Some(model.bytes)), Cell::number(Unit::Share, model.accuracy)]
+        [link, Cell::bytes(Some(model.bytes)), Cell::optional(Unit::Share, model.accuracy)]
     });
-    let note = "--keep all keeps the model of each round or evaluation point, in the run's folder models/.";
-    Section::new("models", table("Global models", ["download", "size", "test accuracy"], rows, note))
+    let note =
+        "With --keep all, the model of every round or evaluation is saved in the run's models/ directory.";
+    Section::new("models", table("Saved models", ["download", "size", "test accuracy"], rows, note))
 }
 
 fn points(run: &LiveRun, values: Values, view: &View) -> Vec<(f64, f64)> {

@@ -127,7 +127,7 @@ function follow() {
   events.onmessage = update;
   events.onopen = () => Object.assign(link, { textContent: "live", className: "" });
   events.onerror = () => {
-    Object.assign(link, { textContent: "not connected: trying again", className: "lost" });
+    Object.assign(link, { textContent: "disconnected, retrying", className: "lost" });
     events.close();
     setTimeout(follow, 1000);
   };

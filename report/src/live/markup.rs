@@ -25,16 +25,28 @@ impl Section {
 }
 
 /// The cell of a table. Text gets into one only by being escaped.
-pub(super) struct Cell(String);
+pub(super) struct Cell {
+    html: String,
+    has_value: bool,
+}
 
 impl Cell {
+    fn new(html: String) -> Self {
+        Self { html, has_value: true }
+    }
+
+    /// A metric that some runs never report. Other numbers keep their column, so that tables do not jump.
+    pub(super) fn optional(unit: Unit, value: Option<f64>) -> Self {
+        Self { has_value: value.is_some(), ..Self::number(unit, value) }
+    }
+
     pub(super) fn text(text: &str) -> Self {
-        Self(format!("<td>{}</td>", escape(text)))
+        Self::new(format!("<td>{}</td>", escape(text)))
     }
 
     /// Text that may be folded.
     pub(super) fn words(text: &str) -> Self {
-        Self(format!("<td class=\"words\">{}</td>", escape(text)))
+        Self::new(format!("<td class=\"words\">{}</td>", escape(text)))
     }
 
     pub(super) fn number(unit: Unit, value: Option<f64>) -> Self {
@@ -51,26 +63,31 @@ impl Cell {
 
     /// Text behind a dot, in the colour of this class.
     pub(super) fn dotted(class: &str, text: &str) -> Self {
-        Self(format!("<td class=\"dot {class}\">{}</td>", escape(text)))
+        Self::new(format!("<td class=\"dot {class}\">{}</td>", escape(text)))
     }
 
     pub(super) fn link(address: &str, text: &str) -> Self {
-        Self(format!("<td><a href=\"{}\">{}</a></td>", escape(address), escape(text)))
+        Self::new(format!("<td><a href=\"{}\">{}</a></td>", escape(address), escape(text)))
     }
 }
 
-/// A table under a heading, with a note below; nothing if it has no rows.
+/// A table under a heading, with a note below; nothing if it has no rows. A column of [`Cell::optional`]
+/// without any value is omitted.
 pub(super) fn table<const N: usize>(
     title: &str,
     heads: [&str; N],
     rows: impl Iterator<Item = [Cell; N]>,
     note: &str,
 ) -> String {
-    let rows: String = rows.map(|cells| format!("<tr>{}</tr>", cells.map(|cell| cell.0).concat())).collect();
+    let rows = Vec::from_iter(rows);
     if rows.is_empty() {
-        return rows;
+        return String::new();
     }
-    let heads = heads.map(|head| format!("<th scope=\"col\">{head}</th>")).concat();
+    let shown = Vec::from_iter((0..N).filter(|&column| rows.iter().any(|cells| cells[column].has_value)));
+    let heads: String =
+        shown.iter().map(|&column| format!("<th scope=\"col\">{}</th>", heads[column])).collect();
+    let row = |cells: &[Cell; N]| String::from_iter(shown.iter().map(|&column| cells[column].html.as_str()));
+    let rows: String = rows.iter().map(|cells| format!("<tr>{}</tr>", row(cells))).collect();
     format!(
         "<h3>{title}</h3><div class=\"scroll\" tabindex=\"0\" role=\"region\" aria-label=\"{title}\"><table><thead><tr>{heads}\
          </tr></thead><tbody>{rows}</tbody></table></div>{}",
@@ -139,7 +156,7 @@ pub(super) fn plot_area(x: &Axis, top: f64, bottom: f64) -> String {
 pub(super) fn readable(figure: &Figure, readouts: &[Readout]) -> String {
     let readouts = serde_json::to_string(readouts).expect("texts and numbers can be written as JSON");
     format!(
-        "<div tabindex=\"0\" role=\"group\" aria-label=\"{}: arrow keys read it\" data-readouts=\"{}\">{}</div>",
+        "<div tabindex=\"0\" role=\"group\" aria-label=\"{}: use the arrow keys to inspect\" data-readouts=\"{}\">{}</div>",
         escape(&figure.title),
         escape(&readouts),
         figure.html(None)

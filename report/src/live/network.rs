@@ -32,12 +32,12 @@ pub(super) fn sections(run: &LiveRun, view: &View) -> Vec<Section> {
     let drawn = workers.len().min(NODES_MAX);
     workers[..drawn].sort_by_key(|worker| worker.worker);
     workers[drawn..].sort_by_key(|worker| worker.worker);
-    let states = [("good", "at work"), ("waits", "waits"), ("bad", "silent or dead"), ("away", "not there")];
-    let caption = "A line between a worker and a shard is as thick as its bytes per second. Dashed lines carry orders \
-                   and replication.";
-    let graph = Figure::new("Who talks to whom", legend(states), caption.into(), |canvas| {
-        draw(canvas, run, &workers)
-    });
+    let states =
+        [("good", "active"), ("waits", "waiting"), ("bad", "silent or dead"), ("away", "not running")];
+    let caption = "The width of a line between a worker and a shard shows its bandwidth. Dashed lines carry control \
+                   messages and replication.";
+    let graph =
+        Figure::new("Cluster topology", legend(states), caption.into(), |canvas| draw(canvas, run, &workers));
     let shards = run.shards.iter().flat_map(|s| [Some(shard(run, s)), standby(run, s)]).flatten();
     let nodes = [coordinator(run)].into_iter().chain(shards).chain(workers.iter().map(|w| worker(w)));
     let nodes = Vec::from_iter(nodes);
@@ -48,7 +48,7 @@ pub(super) fn sections(run: &LiveRun, view: &View) -> Vec<Section> {
         Section::new("network", graph.html(None)),
         Section::new(
             "nodes",
-            table("Who waits for whom", ["node", "place or traffic", "state"], rows, "") + &pages,
+            table("Process status", ["process", "location or bandwidth", "state"], rows, "") + &pages,
         ),
     ]
 }
@@ -90,8 +90,8 @@ fn shard(run: &LiveRun, shard: &LiveShard) -> Node {
 fn standby(run: &LiveRun, shard: &LiveShard) -> Option<Node> {
     let (health, state) = match shard.is_replicated {
         _ if !run.is_live => ("away", run.phase.clone()),
-        true => ("good", "complete".into()),
-        false => ("waits", "is being filled".into()),
+        true => ("good", "up to date".into()),
+        false => ("waits", "catching up".into()),
     };
     Some(Node {
         name: format!("standby {}", shard.shard),
@@ -172,7 +172,7 @@ fn squares(drawing: &mut Drawing, canvas: &Canvas, what: &str, nodes: impl Exact
     if count == 0 {
         return;
     }
-    drawing.body += &text(2.0, top - 8.0, Anchor::Start, "name", &format!("further {what}: {count}"));
+    drawing.body += &text(2.0, top - 8.0, Anchor::Start, "name", &format!("other {what}: {count}"));
     for (i, node) in nodes.enumerate() {
         let (x, y) = (2.0 + 14.0 * (i % per_row) as f64, top + 14.0 * (i / per_row) as f64);
         drawing.body += &node.group(&rectangle("fill", x, y, 11.0, 11.0));

@@ -21,7 +21,7 @@ const OF_CLIENTS: [Part; 4] = [
 
 const OF_SERVERS: [Part; 3] = [
     ("wait", "waiting for the first update", |times| times.wait_s),
-    ("push", "collecting the others", |times| times.push_s),
+    ("push", "collecting the remaining updates", |times| times.push_s),
     ("update", "aggregating", |times| times.update_s),
 ];
 
@@ -31,9 +31,10 @@ pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
         |round: &&LiveRound| round.seconds.is_some() && round.client_times.pushes >= round.used.max(1);
     let reported = Vec::from_iter(run.rounds.iter().filter(is_reported));
     let reported = &reported[reported.len().saturating_sub(COLUMNS_MAX)..];
-    let caption = "The mean over the clients. Those of one worker share its download and its waiting.";
+    let caption =
+        "Mean over clients. Clients hosted by the same worker share that worker's download and waiting time.";
     let clients = Columns {
-        title: "Processing time of a client",
+        title: "Client time per round",
         x: "round",
         caption,
         parts: &OF_CLIENTS,
@@ -44,9 +45,9 @@ pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
         [] => Columns { x: "worker", ..clients }.html(run.workers.iter().map(|w| (w.worker.into(), w.times))),
         _ => clients.html(reported.iter().map(|round| (round.round, round.client_times))),
     };
-    let caption = "From the opening of a round to its new model, on shard 0.";
+    let caption = "From the start of a round until shard 0 has the new model.";
     let servers = Columns {
-        title: "Time of the aggregation",
+        title: "Server time per round",
         x: "round",
         caption,
         parts: &OF_SERVERS,
@@ -75,10 +76,10 @@ fn durations(run: &LiveRun) -> String {
     let (unit_s, unit) = time_unit(p95);
     points.iter_mut().for_each(|(_, seconds)| *seconds /= unit_s);
     let [median, p95] = [median, p95].map(|seconds| single(Unit::Duration, seconds));
-    let caption = &format!("Of these {} rounds: median {median}, 95th percentile {p95}.", sorted.len());
+    let caption = &format!("Over these {} rounds: median {median}, 95th percentile {p95}.", sorted.len());
     let view = &View { from: Some(first), ..View::default() };
     let chart = Chart {
-        title: "Time of rounds",
+        title: "Round duration",
         has_zero: true,
         x: ("round", count_tick),
         y: unit.trim(),
@@ -111,6 +112,6 @@ fn cohorts(run: &LiveRun) -> String {
             Cell::text(&Vec::from_iter(members).join(", ")),
         ]
     });
-    let heads = ["round", "time", "asked", "used", "late", "lost", "clients, with their weights"];
-    table("Cohorts of the last rounds", heads, rows, "A lost client has dropped out, or has sent nothing.")
+    let heads = ["round", "time", "selected", "aggregated", "late", "lost", "clients (weight)"];
+    table("Recent cohorts", heads, rows, "A client counts as lost if it dropped out or sent no update.")
 }

@@ -9,8 +9,18 @@ use crate::html::escape;
 
 /// The sections of the page of all runs. `more` runs are older, and not shown.
 pub fn overview(runs: &[&LiveRun], more: usize, view: &View) -> Vec<Section> {
-    let heads =
-        ["run", "model", "mode", "phase", "done", "test accuracy", "test loss", "steps", "steps/s", "wire"];
+    let heads = [
+        "run",
+        "model",
+        "mode",
+        "phase",
+        "progress",
+        "test accuracy",
+        "test loss",
+        "steps",
+        "steps/s",
+        "traffic",
+    ];
     let rows = runs.iter().map(|run| {
         let last = run.evaluations.last().copied().unwrap_or_default();
         [
@@ -19,16 +29,20 @@ pub fn overview(runs: &[&LiveRun], more: usize, view: &View) -> Vec<Section> {
             Cell::dotted(&mode_colour(run), &run.mode),
             Cell::text(&run.phase),
             Cell::number(Unit::Share, run.progress),
-            Cell::number(Unit::Share, last.accuracy),
+            Cell::optional(Unit::Share, last.accuracy),
             Cell::number(Unit::Loss, last.loss),
             Cell::count(Some(run.steps)),
             Cell::number(Unit::Count, run.steps_per_s),
             Cell::bytes(Some(run.wire_up + run.wire_down)),
         ]
     });
-    let note = if more == 0 { String::new() } else { format!("{more} older ones are at /runs/NAME.") };
+    let note = if more == 0 {
+        String::new()
+    } else {
+        format!("Older runs not listed: {more}. Open them at /runs/NAME.")
+    };
     let list = match runs.is_empty() {
-        true => "<p>There is no run here yet. <code>windlass train</code> begins one.</p>".to_owned(),
+        true => "<p>No runs yet. Start one with <code>windlass train</code>.</p>".to_owned(),
         false => table("Runs", heads, rows, &note),
     };
     [vec![Section::new("runs", list)], charts(runs, &[], view)].concat()
@@ -38,20 +52,19 @@ pub fn overview(runs: &[&LiveRun], more: usize, view: &View) -> Vec<Section> {
 pub(super) fn state(run: &LiveRun) -> String {
     let last = run.evaluations.last().copied().unwrap_or_default();
     let wasted = run.examples_wasted as f64 / (run.examples + run.examples_wasted) as f64;
-    let mut tiles = vec![
-        ("phase", run.phase.clone()),
-        ("time left", number(Unit::Duration, run.left_s)),
-        match (last.accuracy, last.loss) {
-            (None, Some(loss)) => ("test loss", number(Unit::Loss, Some(loss))),
-            (accuracy, _) => ("test accuracy", number(Unit::Share, accuracy)),
-        },
+    let mut tiles = vec![("phase", run.phase.clone()), ("time left", number(Unit::Duration, run.left_s))];
+    tiles.extend(match last.accuracy {
+        Some(_) => Some(("test accuracy", number(Unit::Share, last.accuracy))),
+        None => last.loss.map(|_| ("test loss", number(Unit::Loss, last.loss))),
+    });
+    tiles.extend([
         ("steps", grouped(run.steps)),
         ("steps/s", number(Unit::Count, run.steps_per_s)),
         ("examples", grouped(run.examples)),
         ("wasted work", number(Unit::Share, Some(wasted))),
-        ("wire up", number(Unit::Bytes, Some(run.wire_up as f64))),
-        ("wire down", number(Unit::Bytes, Some(run.wire_down as f64))),
-    ];
+        ("upload", number(Unit::Bytes, Some(run.wire_up as f64))),
+        ("download", number(Unit::Bytes, Some(run.wire_down as f64))),
+    ]);
     tiles.extend(run.metrics.iter().map(|(name, value)| (name.as_str(), number(Unit::Loss, Some(*value)))));
     let tile = |(name, value): &(&str, String)| {
         format!("<div><b>{}</b><span>{}</span></div>", escape(value), escape(name))
@@ -63,7 +76,7 @@ pub(super) fn state(run: &LiveRun) -> String {
         mode_colour(run)
     );
     if let Some(share) = run.progress {
-        html += &format!("<progress value=\"{share:.4}\" max=\"1\" aria-label=\"done\"></progress>");
+        html += &format!("<progress value=\"{share:.4}\" max=\"1\" aria-label=\"progress\"></progress>");
     }
     for sentence in [&run.error, &run.waiting].into_iter().chain(&run.advice).filter(|s| !s.is_empty()) {
         html += &format!("<p class=\"warning\">{}</p>", escape(sentence));

@@ -33,8 +33,18 @@ pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
 }
 
 fn shards(run: &LiveRun) -> String {
-    let heads =
-        ["shard", "server", "standby", "values", "version", "queue", "held", "parked", "update", "memory"];
+    let heads = [
+        "shard",
+        "server",
+        "standby",
+        "parameters",
+        "version",
+        "queue",
+        "held pushes",
+        "waiting pulls",
+        "update time",
+        "memory",
+    ];
     let rows = run.shards.iter().map(|shard| {
         [
             Cell::dotted(&colour(shard.shard), &shard.shard.to_string()),
@@ -49,8 +59,8 @@ fn shards(run: &LiveRun) -> String {
             Cell::bytes(shard.bytes),
         ]
     });
-    let note = "Held pushes wait for the rest of their step, and parked pulls for other workers. Update is the mean \
-                time that a shard works for one push.";
+    let note = "Held pushes wait for the other pushes of their step. Waiting pulls are blocked on other workers. Update \
+                time is the mean time a shard needs to process one push.";
     table("Shards", heads, rows, note)
 }
 
@@ -65,8 +75,12 @@ fn slices(run: &LiveRun, variables: &[Variable<'_>]) -> String {
     });
     let is_all =
         variables.iter().map(size).sum::<u64>() == run.shards.iter().map(|shard| shard.values).sum::<u64>();
-    let note = if is_all { "" } else { "These are the first variables. windlass plan --table lists all." };
-    table("Slices", ["variable", "values", "shard"], rows, note)
+    let note = if is_all {
+        ""
+    } else {
+        "Only the first variables are listed. Run windlass plan --table to see all of them."
+    };
+    table("Slices", ["variable", "elements", "shard"], rows, note)
 }
 
 fn placement(run: &LiveRun, variables: &[Variable<'_>]) -> String {
@@ -76,7 +90,7 @@ fn placement(run: &LiveRun, variables: &[Variable<'_>]) -> String {
     let draw = |canvas: &Canvas| {
         let (left, bottom) = (canvas.pick(220.0, 130.0), 24.0 * largest.len() as f64 + 4.0);
         let x = Axis::new(Scale::Linear, 0.0, 100.0, left, canvas.width - 20.0);
-        let mut body = axis_below(&x, 5, short, 0.0, bottom, "% of its values");
+        let mut body = axis_below(&x, 5, short, 0.0, bottom, "% of the variable");
         for (row, variable) in largest.iter().enumerate() {
             let (y, all) = (24.0 * row as f64 + 4.0, size(variable) as f64);
             let name = cut(&variable[0].1.name, (0.85 * left / canvas.character) as usize);
@@ -93,5 +107,5 @@ fn placement(run: &LiveRun, variables: &[Variable<'_>]) -> String {
         run.shards.iter().take(COLOURS).map(|s| (colour(s.shard), format!("shard {}", s.shard))),
     );
     let legend = legend(names.iter().map(|(class, name)| (class.as_str(), name.as_str())));
-    Figure::new("Where the variables lie", legend, "The largest come first.".into(), draw).html(None)
+    Figure::new("Parameter placement", legend, "The largest variables come first.".into(), draw).html(None)
 }

@@ -70,7 +70,7 @@ fn a_view_has_its_axis_and_its_range() {
     assert!(loss(Over::Examples, None).contains("7 at 192"));
     let closer = loss(Over::Bytes, Some(3500.0));
     assert!(closer.contains("6 at 4 kB") && !closer.contains("7 at 3 kB"));
-    assert!(loss(Over::Time, Some(50.0)).contains("nothing lies in this range"));
+    assert!(loss(Over::Time, Some(50.0)).contains("no data in this range"));
 }
 
 #[test]
@@ -99,4 +99,24 @@ fn each_worker_is_on_one_page_of_the_table() {
     let page = |page| html(&run, Tab::Workers, &View { page, ..View::default() }, "workers");
     assert_eq!([0, 1, 2, 99].map(|n| page(n).matches(">active<").count()), [50, 50, 20, 20]);
     assert!(page(0).contains("?page=2") && page(2).contains(">119<"));
+}
+
+#[test]
+fn a_run_that_reports_only_a_loss_shows_no_accuracy() {
+    let position = Position { at_s: 1.0, examples: 64, wire_bytes: None };
+    let pages = |accuracy| {
+        let run = LiveRun {
+            evaluations: vec![LiveEvaluation { position, accuracy, loss: Some(0.5) }],
+            models: vec![KeptModel { accuracy, ..KeptModel::default() }],
+            clients: vec![LiveClient { accuracy, ..LiveClient::default() }],
+            ..LiveRun::default()
+        };
+        let view = View::default();
+        [overview(&[&run], 0, &view), sections(&run, Tab::Run, &view), sections(&run, Tab::Rounds, &view)]
+            .map(|sections| String::from_iter(sections.into_iter().map(|section| section.html)))
+    };
+    for page in pages(None) {
+        assert!(page.contains("test loss") && !page.contains("ccuracy") && !page.contains("NaN"), "{page}");
+    }
+    assert!(pages(Some(0.977)).iter().all(|page| page.contains("97.70%")));
 }

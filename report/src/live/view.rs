@@ -24,7 +24,7 @@ pub enum Tab {
 impl Tab {
     /// Each page, with the last part of its address and its title.
     pub const ALL: [(Self, &str, &str); 5] = [
-        (Self::Run, "", "Run"),
+        (Self::Run, "", "Overview"),
         (Self::Network, "/network", "Network"),
         (Self::Workers, "/workers", "Workers"),
         (Self::Servers, "/servers", "Servers"),
@@ -59,9 +59,9 @@ impl Over {
     /// The name of the axis, and how its numbers are written.
     pub(super) fn axis(self) -> (&'static str, fn(f64) -> String) {
         match self {
-            Self::Time => ("time, s", count_tick),
+            Self::Time => ("time (s)", count_tick),
             Self::Examples => ("examples", count_tick),
-            Self::Bytes => ("bytes on the wire", byte_tick),
+            Self::Bytes => ("network traffic", byte_tick),
         }
     }
 }
@@ -104,7 +104,7 @@ impl View {
             format!("<a href=\"?page={page}#pages\"{current}>{}</a>", page * PAGE_ROWS)
         };
         let links: String = (0..pages.len()).map(link).collect();
-        (pages[shown], format!("<p id=\"pages\" class=\"note pages\">From row {links}</p>"))
+        (pages[shown], format!("<p id=\"pages\" class=\"note pages\">Go to row {links}</p>"))
     }
 
     /// The form by which it is chosen. It never changes by itself, so that nobody is interrupted.
@@ -123,8 +123,8 @@ impl View {
             )
         });
         format!(
-            "<form><span>Against {}</span>{}<button>Show</button>\
-             <span class=\"note\">Drag over a curve to look closer; Escape shows all.</span></form>",
+            "<form><span>X axis: {}</span>{}<button>Apply</button>\
+             <span class=\"note\">Drag across a chart to zoom in. Press Escape to reset.</span></form>",
             choices.join(" "),
             fields.concat()
         )

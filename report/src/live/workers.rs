@@ -22,9 +22,10 @@ const ACTIVITIES: [Part; 5] = [
 ];
 
 pub(super) fn sections(run: &LiveRun, view: &View) -> Vec<Section> {
-    let caption = "Wait is the time that a shard held the request: for its update, and for other workers.";
+    let caption =
+        "Wait is the time a request spent at a shard, waiting for the update and for other workers.";
     let mean =
-        Columns { title: "The mean step", x: "worker", caption, parts: &ACTIVITIES, is_per_push: true };
+        Columns { title: "Mean step time", x: "worker", caption, parts: &ACTIVITIES, is_per_push: true };
     vec![
         Section::new("timeline", timeline(run)),
         Section::new(
@@ -58,16 +59,26 @@ pub(super) fn health(worker: &LiveWorker) -> &'static str {
 
 /// Whom a worker waits for and holds up; empty if nobody.
 pub(super) fn remark(worker: &LiveWorker) -> String {
-    let waits = (!worker.waits.is_empty()).then(|| format!("waits for {}", worker.waits));
+    let waits = (!worker.waits.is_empty()).then(|| format!("waiting for {}", worker.waits));
     let holds =
-        (worker.holds_up > 0).then(|| format!("holds up {}", counted(worker.holds_up.into(), "worker")));
+        (worker.holds_up > 0).then(|| format!("blocking {}", counted(worker.holds_up.into(), "worker")));
     Vec::from_iter(waits.into_iter().chain(holds)).join("; ")
 }
 
 fn rows(run: &LiveRun, view: &View) -> String {
     let (workers, pages) = view.page_of(&run.workers);
-    let heads =
-        ["worker", "state", "clock", "staleness", "steps/s", "sent", "received", "idle", "clients", "now"];
+    let heads = [
+        "worker",
+        "state",
+        "clock",
+        "staleness",
+        "steps/s",
+        "sent",
+        "received",
+        "idle",
+        "clients",
+        "details",
+    ];
     let rows = workers.iter().map(|worker| {
         [
             Cell::dotted(&colour(worker.worker), &worker.worker.to_string()),
@@ -82,8 +93,12 @@ fn rows(run: &LiveRun, view: &View) -> String {
             Cell::text(&remark(worker)),
         ]
     });
-    table("Workers", heads, rows, "The clock counts settled steps. Idle is all time without computing.")
-        + &pages
+    table(
+        "Workers",
+        heads,
+        rows,
+        "Clock is the number of completed steps. Idle is the fraction of time not spent computing.",
+    ) + &pages
 }
 
 fn timeline(run: &LiveRun) -> String {
@@ -100,7 +115,8 @@ fn timeline(run: &LiveRun) -> String {
         let (left, top, pitch) = (98.0, 8.0, (204.0 / workers.len() as f64).clamp(18.0, 44.0));
         let bottom = top + pitch * workers.len() as f64;
         let x = Axis::new(Scale::Linear, 0.0, seconds / unit_s, left, canvas.width - 20.0);
-        let mut body = axis_below(&x, canvas.pick(7, 4), short, top, bottom, &format!("time,{unit}"));
+        let mut body =
+            axis_below(&x, canvas.pick(7, 4), short, top, bottom, &format!("time ({})", unit.trim()));
         for (row, worker) in workers.iter().enumerate() {
             let middle = top + pitch * (row as f64 + 0.5);
             body += &filled(&colour(worker.worker), &cell(0.0, middle - 4.0, 8.0, 8.0));
@@ -123,15 +139,15 @@ fn timeline(run: &LiveRun) -> String {
     let readout =
         |worker: &&LiveWorker| Readout { name: name(worker), texts: worker.spans.iter().map(said).collect() };
     let caption = format!(
-        "The last steps of {} of {} workers. Who holds the others up comes first.",
+        "The most recent steps of {} of {} workers, with stragglers first.",
         workers.len(),
         run.workers.len()
     );
     let figure =
         Figure::new("Timeline", legend(ACTIVITIES.map(|(class, name, _)| (class, name))), caption, draw);
     format!(
-        "{}<p class=\"note\"><a href=\"{}/trace.json\" download>The trace</a> has all workers, shards and standbys, and \
-         opens in Perfetto.</p>",
+        "{}<p class=\"note\"><a href=\"{}/trace.json\" download>Download the full trace</a> of all workers, shards and \
+         standbys to open it in Perfetto.</p>",
         readable(&figure, &workers.iter().map(readout).collect::<Vec<_>>()),
         address(run)
     )
