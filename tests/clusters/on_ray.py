@@ -1,4 +1,4 @@
-"""Trains by windlass.ray on three machines of cluster.sh."""
+"""Trains with windlass.ray on the three nodes of cluster.sh."""
 
 import os
 import subprocess
@@ -24,13 +24,12 @@ run.finish()
 Path("program.py").write_text(PROGRAM)
 Path("script.py").write_text(SCRIPT)
 os.environ |= {
-    "PYTHONPATH": str(Path(__file__).parents[2] / "python"),
-    # Ray keeps a token in the home directory, and on each machine files of its own.
+    # Ray stores its token in the home directory, and temporary files on each node.
     "HOME": os.getcwd(),
     "RAY_TMPDIR": "/run/tmp",
     "RAY_USAGE_STATS_ENABLED": "0",
 }
 subprocess.run(["ray", "get-auth-token", "--generate"], check=True, stdout=subprocess.DEVNULL)
-machines = ["srun", "--nodes=3", "--ntasks-per-node=1", "ray", "symmetric-run", "--address=n1:6379"]
-done = subprocess.run([*machines, "--min-nodes=3", "--num-cpus=1", "--", "python", "program.py"])
+srun = ["srun", "--nodes=3", "--ntasks-per-node=1", "ray", "symmetric-run", "--address=n1:6379"]
+done = subprocess.run([*srun, "--min-nodes=3", "--num-cpus=1", "--", "python", "program.py"])
 sys.exit(done.returncode)
