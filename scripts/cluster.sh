@@ -1,0 +1,83 @@
+#!/usr/bin/env bash
+# Trains a built-in model with plain windlass-ps and windlass-worker processes on 127.0.0.1, without the launcher.
+# Use it as a template for starting a run with your own tools.
+#
+# Usage: scripts/cluster.sh RUN_DIRECTORY [flags of `windlass plan`]
+#
+#   scripts/cluster.sh runs/sync
+#   scripts/cluster.sh runs/async --mode async --servers 2 --workers 4
+#   scripts/cluster.sh runs/fedavg --mode fedavg --clients 100 --rounds 20
+#
+# It uses the programs on PATH, or builds them if they are not installed. Unlike `windlass train`, it does not restart
+# processes: if one fails, it stops the others and exits with that process's code.
+set -euo pipefail
+
+case "${1:--}" in
+    -h | --help) sed -n '2,/^$/s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"; exit 0 ;;
+    -*) echo "error: the first argument must be a run directory, such as runs/sync" >&2; exit 2 ;;
+esac
+run="$1"
+shift
+[ ! -e "$run" ] || { printf 'error: %s already exists\nhint: choose another run directory\n' "$run" >&2; exit 2; }
+for flag in "$@"; do
+    case "$flag" in
+        -- | --worker-program* | --variable*)
+            printf 'error: this script runs only the built-in worker\nhint: use windlass train\n' >&2
+            exit 2
+            ;;
+    esac
+done
+if ! command -v windlass-ps >/dev/null; then
+    source "$(dirname "${BASH_SOURCE[0]}")/build.sh"
+    PATH="$target/release:$PATH"
+fi
+
+# This directory holds private keys, so it is removed on exit.
+private="$(mktemp -d "${TMPDIR:-/tmp}/windlass-cluster.XXXXXX")"
+clean_up() {
+    for pid in $(jobs -p); do kill "$pid" 2>/dev/null || true; done
+    wait
+    rm -rf "$private"
+}
+trap clean_up EXIT
+trap 'exit 130' INT TERM HUP
+
+# 1. The plan describes the whole run. Only server 0, the coordinator, reads the file.
+windlass plan --out "$private/plan.toml" "$@"
+servers="$(sed -n 's/^servers = //p' "$private/plan.toml")"
+workers="$(sed -n 's/^workers = //p' "$private/plan.toml")"
+
+# 2. Each process authenticates with its own identity, which also determines its rank.
+windlass identities --out "$private" --servers "$servers" --workers "$workers" >/dev/null
+
+# 3. The coordinator listens on a free port and prints its address.
+: >"$private/output"
+windlass-ps --identity "$private/server-0.pem" --listen 127.0.0.1:0 --plan "$private/plan.toml" --run-dir "$run" \
+    >"$private/output" &
+running=$!
+until coordinator="$(sed -n 's/^listening on //p' "$private/output")" && [ -n "$coordinator" ]; do
+    kill -0 "$running" 2>/dev/null || { wait "$running"; exit; }
+    sleep 0.1
+done
+
+# 4. The other servers and the workers need only that address, and may start in any order.
+for ((rank = 1; rank < servers; rank++)); do
+    windlass-ps --identity "$private/server-$rank.pem" --listen 127.0.0.1:0 --coordinator "$coordinator" >/dev/null &
+    running="$running $!"
+done
+for ((rank = 0; rank < workers; rank++)); do
+    windlass-worker --identity "$private/worker-$rank.pem" --coordinator "$coordinator" &
+    running="$running $!"
+done
+echo "Monitor the run with: windlass top $coordinator --identity $private/observer.pem" >&2
+
+# 5. Every process exits with code 0 when the run is complete. `wait` on a failed one ends this script.
+while [ -n "$running" ]; do
+    sleep 0.2
+    alive=""
+    for pid in $running; do
+        if kill -0 "$pid" 2>/dev/null; then alive="$alive $pid"; else wait "$pid"; fi
+    done
+    running="$alive"
+done
+windlass eval "$run"

@@ -1,0 +1,117 @@
+"""scripts/cluster.sh trains in every kind of mode, and leaves no process or private key behind."""
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+
+SCRIPT = Path(__file__).parents[2] / "scripts/cluster.sh"
+SMALL = ["--model=softmax", "--servers=2", "--workers=2"]
+ENDLESS = [*SMALL, "--epochs=1000", "--step-time=const:100ms"]
+TIMEOUT_S = 300
+
+
+class Cluster:
+    """The script, in its own session and with its own temporary directory."""
+
+    def __init__(self, directory: Path, flags: list[str]) -> None:
+        self.run, self.log, self.temporary = directory / "run", directory / "log", directory / "tmp"
+        self.temporary.mkdir()
+        with self.log.open("w") as log:
+            self.process = subprocess.Popen(
+                [SCRIPT, self.run, *flags],
+                cwd=directory,
+                env=os.environ | {"TMPDIR": str(self.temporary)},
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+
+    def processes(self) -> dict[int, str]:
+        """The command lines of the script's processes that are alive, by process ID."""
+        table = subprocess.check_output(["ps", "-A", "-ww", "-o", "pid=,pgid=,args="], text=True)
+        rows = (line.split(None, 2) for line in table.splitlines())
+        return {int(pid): command for pid, group, command in rows if int(group) == self.process.pid}
+
+    def wait_until_training(self) -> None:
+        events, deadline = self.run / "events.jsonl", time.monotonic() + TIMEOUT_S
+        while not (events.exists() and '"applied"' in events.read_text()):
+            assert self.process.poll() is None and time.monotonic() < deadline, self.log.read_text()
+            time.sleep(0.1)
+
+    def finish(self, code: int) -> str:
+        """Checks the exit code and that the script cleaned up, and returns its output."""
+        assert self.process.wait(TIMEOUT_S) == code, self.log.read_text()
+        assert [command for command in self.processes().values() if "windlass" in command] == []
+        assert list(self.temporary.iterdir()) == []
+        return self.log.read_text()
+
+
+@pytest.fixture
+def start(tmp_path):
+    started = []
+
+    def start(*flags):
+        started.append(Cluster(tmp_path, list(flags)))
+        return started[-1]
+
+    yield start
+    for cluster in started:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(cluster.process.pid, signal.SIGKILL)
+        cluster.process.wait()
+
+
+@pytest.mark.parametrize(
+    ("mode", "flags"),
+    [("sync", ["--epochs=0.3"]), ("async", ["--epochs=0.3"]), ("fedavg", ["--clients=50", "--rounds=3"])],
+)
+def test_it_trains(start, mode, flags):
+    cluster = start(*SMALL, f"--mode={mode}", *flags)
+    output = cluster.finish(0)
+    summary = json.loads((cluster.run / "summary.json").read_text())
+    assert summary["completed"] and (summary["mode"], summary["servers"], summary["workers"]) == (mode, 2, 2)
+    evaluation = json.loads(subprocess.check_output(["windlass", "eval", "--json", cluster.run]))
+    assert evaluation["accuracy"] > 0.7 and "accuracy" in output
+
+
+@pytest.mark.parametrize(("send", "number"), [(os.killpg, signal.SIGINT), (os.kill, signal.SIGTERM)])
+def test_an_interrupt_stops_every_process(start, send, number):
+    cluster = start(*ENDLESS)
+    cluster.wait_until_training()
+    send(cluster.process.pid, number)
+    cluster.finish(130)
+
+
+def test_a_failed_process_stops_the_others(start):
+    cluster = start(*ENDLESS)
+    cluster.wait_until_training()
+    (worker,) = (pid for pid, command in cluster.processes().items() if "worker-1.pem" in command)
+    os.kill(worker, signal.SIGKILL)
+    cluster.finish(128 + signal.SIGKILL)
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        (["--mode=sideways"], "sideways"),
+        (["--worker-program=/bin/sh"], "built-in"),
+        (["--", "python", "train.py"], "built-in"),
+    ],
+)
+def test_bad_flags_start_nothing(start, flags, message):
+    cluster = start(*flags)
+    assert message in cluster.finish(2)
+    assert not cluster.run.exists()
+
+
+def test_an_existing_run_is_left_alone(start, tmp_path):
+    (tmp_path / "run").mkdir()
+    (tmp_path / "run/model.safetensors").write_text("trained")
+    assert "already exists" in start(*SMALL).finish(2)
+    assert (tmp_path / "run/model.safetensors").read_text() == "trained"
