@@ -1,13 +1,17 @@
 #!/usr/bin/env bash
-# Reproduces the numbers in docs/performance.md: scripts/bench.sh [PART ...], or scripts/bench.sh PART FLAG ... with flags for that
-# part, which --help lists. Without arguments all run but peers. Parts: wire bound scaling round stall checkpoints replicas sessions
-# apply roofline codecs gradients links accuracy overlap peers. The part peers sets Windlass beside TensorFlow, which it installs into
-# target/peers/venv; because of that download it is not part of all.
+# Runs the benchmarks behind docs/benchmarks.md.
+#
+# Usage: scripts/bench.sh [PART]...
+#        scripts/bench.sh PART [FLAG]...     `scripts/bench.sh PART --help` lists the flags of a part
+#
+# Parts: wire bound scaling round stall checkpoints replicas sessions apply roofline codecs gradients links accuracy
+# overlap peers. The default, `all`, omits `peers`, which installs TensorFlow into target/peers/venv to compare with it.
+
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 all=(wire bound scaling round stall checkpoints replicas sessions apply roofline codecs gradients links accuracy overlap)
 case "${1:-}" in
-    -h | --help) sed -n '2,5s/^# //p' scripts/bench.sh; exit 0 ;;
+    -h | --help) sed -n '2,/^$/s/^# \{0,1\}//p' scripts/bench.sh; exit 0 ;;
 esac
 parts=()
 while (($#)) && [[ "$1" != -* ]]; do
@@ -15,7 +19,8 @@ while (($#)) && [[ "$1" != -* ]]; do
         all) parts+=("${all[@]}") ;;
         *)
             [[ " ${all[*]} peers " == *" $1 "* ]] || {
-                echo "error: unknown part $1; known are ${all[*]}, peers and all" >&2
+                echo "error: unknown benchmark \`$1\`" >&2
+                echo "hint: choose from ${all[*]} peers all" >&2
                 exit 2
             }
             parts+=("$1")
@@ -25,7 +30,8 @@ while (($#)) && [[ "$1" != -* ]]; do
 done
 ((${#parts[@]})) || parts=("${all[@]}")
 if (($#)) && ((${#parts[@]} != 1)); then
-    echo "error: flags are for one part: scripts/bench.sh PART $*" >&2
+    echo "error: flags require exactly one benchmark" >&2
+    echo "hint: scripts/bench.sh PART $*" >&2
     exit 2
 fi
 target="${CARGO_TARGET_DIR:-target}/release"

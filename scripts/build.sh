@@ -1,10 +1,11 @@
-# Builds the programs in the optimised profile and says in $target where they are. To be sourced by the other scripts.
+# Builds the programs into $target/release, and sets $root and $target. Other scripts source this file.
 # shellcheck shell=bash
 
 root="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)"
 
 if ! command -v cargo >/dev/null; then
-    echo "error: cargo is not installed; get Rust from https://rustup.rs, then open a new shell" >&2
+    echo "error: cargo is not installed" >&2
+    echo "hint: install Rust from https://rustup.rs, then open a new shell" >&2
     exit 6
 fi
 

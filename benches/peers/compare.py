@@ -231,12 +231,12 @@ def windlass(flags, more):
         command += [
             "--workers",
             str(flags.workers),
-            "--batch",
+            "--batch-size",
             str(flags.batch),
-            "--passes",
+            "--epochs",
             str(flags.passes),
         ]
-        command += ["--rate", str(flags.rate), "--schedule", "constant", "--warm-up", "0"]
+        command += ["--lr", str(flags.rate), "--schedule", "constant", "--warmup", "0"]
         command += ["--evaluate-every", "1000000000", "--data", str(flags.data), "--run-dir", str(run_dir)]
         before = os.times()
         run(command + more, flags.deadline, folder)

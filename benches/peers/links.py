@@ -135,7 +135,7 @@ def main(mbit: str, steps: str = "300", only: str = "") -> None:
         "2",
         "--mode",
         "diloco",
-        "--every",
+        "--sync-every",
         "50",
         "--in-flight",
         "2",

@@ -1,6 +1,6 @@
-# Trains on three pods that share a volume, each with a worker and the first two with a server:
+# Trains on three pods that share a volume. Each pod runs a worker, and the first two also run a server.
 #   kubectl apply -f job.yaml && kubectl logs -f job/digits
-# The image has Windlass' programs. The claims `runs` (ReadWriteMany) and `mnist` hold the result and the data.
+# README.md explains how to build the image and which volume claims to create.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -12,9 +12,9 @@ spec:
   backoffLimit: 20
   podFailurePolicy:
     rules:
-      - action: Ignore        # a pod that was preempted or drained comes back and goes on
+      - action: Ignore        # a preempted or drained pod is replaced, and the run resumes
         onPodConditions: [{type: DisruptionTarget, status: "True"}]
-      - action: FailJob       # these would end in the same way again
+      - action: FailJob       # these errors would recur on a retry
         onExitCodes: {operator: In, values: [2, 3, 7, 101]}
   template:
     spec:
@@ -29,7 +29,5 @@ spec:
           resources: {requests: {cpu: "2", memory: 1Gi}, limits: {memory: 1Gi}}
           volumeMounts:
             - {name: runs, mountPath: /mnt/runs}
-            - {name: mnist, mountPath: /mnt/data}
       volumes:
         - {name: runs, persistentVolumeClaim: {claimName: runs}}
-        - {name: mnist, persistentVolumeClaim: {claimName: mnist, readOnly: true}}

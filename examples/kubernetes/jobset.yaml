@@ -1,10 +1,10 @@
-# Trains on one server and two workers without a volume that they share, by the controller JobSet:
+# Trains on one server and two workers that share no writable volume. It requires the JobSet controller.
 #   windlass identities --out identities --servers 1 --workers 2
-#   windlass plan --servers 1 --workers 2 --data data/mnist --join-deadline 1800 --rejoin-deadline 600 --out plan.toml
+#   windlass plan --servers 1 --workers 2 --data data/mnist --join-timeout 30min --rejoin-timeout 10min --out plan.toml
 #   kubectl create secret generic digits-identities --from-file identities
 #   kubectl create configmap digits-plan --from-file plan.toml
 #   kubectl apply -f jobset.yaml
-# The image has Windlass' programs. The claim `runs` holds the result, and `mnist` the data.
+# README.md explains how to build the image and which volume claims to create.
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
 metadata:
@@ -26,14 +26,14 @@ spec:
           backoffLimit: 20
           podFailurePolicy: &policy
             rules:
-              - action: Ignore      # a pod that was preempted or drained comes back and goes on
+              - action: Ignore      # a preempted or drained pod is replaced, and the run resumes
                 onPodConditions: [{type: DisruptionTarget, status: "True"}]
-              - action: FailJob     # these would end in the same way again
+              - action: FailJob     # these errors would recur on a retry
                 onExitCodes: {operator: In, values: [2, 3, 101]}
           template:
             spec:
               restartPolicy: Never
-              terminationGracePeriodSeconds: 60   # for a last checkpoint
+              terminationGracePeriodSeconds: 60   # time to save a final checkpoint
               containers:
                 - name: server
                   image: windlass
@@ -72,7 +72,7 @@ spec:
                     - windlass-worker
                     - --identity=/mnt/identity.pem
                     - --coordinator=digits-server-0-0.digits:7171
-                    - --connect-deadline=600
+                    - --connect-timeout=10min
                     - --data=/mnt/data
                   resources: {requests: {cpu: "1", memory: 1Gi}, limits: {memory: 1Gi}}
                   volumeMounts:

@@ -1,4 +1,4 @@
-"""What is tuned: scikit-learn's random forest, on 10,000 digits of which it learns from four fifths."""
+"""A tuning objective: a scikit-learn random forest, trained on 8,000 digits and tested on 2,000."""
 
 import gzip
 import itertools
@@ -17,7 +17,7 @@ GRID: dict[str, list[Any]] = {
 }
 DEFAULTS = {name: RandomForestClassifier().get_params()[name] for name in GRID}
 
-# The trials to begin with, and the values that the tuner may choose from in all others.
+# The configurations to try first, and the search space for the remaining trials.
 FIRST = [DEFAULTS, *(dict(zip(GRID, values, strict=True)) for values in itertools.product(*GRID.values()))]
 SPACE = {name: list(dict.fromkeys([DEFAULTS[name], *values])) for name, values in GRID.items()}
 
@@ -27,7 +27,7 @@ def read(name: str, offset: int) -> numpy.ndarray:
 
 
 def accuracies(config: dict[str, Any]) -> Iterator[float]:
-    """The accuracy after each part of a trial. A forest has only one."""
+    """Yields the accuracy after each stage of a trial. A forest has only one stage."""
     images = read("train-images-idx3-ubyte.gz", 16).reshape(-1, 28 * 28)
     labels = read("train-labels-idx1-ubyte.gz", 8)
     forest = RandomForestClassifier(**config, random_state=0).fit(images[:8000], labels[:8000])

@@ -1,4 +1,4 @@
-"""What is tuned: a training with Windlass, which is scored after each half pass over the data."""
+"""A tuning objective: a Windlass run that is evaluated twice per epoch."""
 
 import json
 import subprocess
@@ -6,25 +6,25 @@ import tempfile
 from collections.abc import Iterator
 from typing import Any
 
-FLAGS = "--mode=async --servers=1 --workers=1 --passes=2 --evaluate-every=30000 --checkpoint-every=never"
+FLAGS = "--mode=async --servers=1 --workers=1 --epochs=2 --evaluate-every=30000 --checkpoint-every=never"
 
-# The trials to begin with, here what Windlass takes by itself, and what the tuner may choose from in others.
-FIRST = [{"rate": 0.1, "batch": 64}]
-SPACE = {"rate": [0.01, 0.03, 0.1, 0.3], "batch": [32, 64, 128]}
+# The configuration to try first, and the search space for the remaining trials. The keys are flag names.
+FIRST = [{"lr": 0.1, "batch-size": 64}]
+SPACE = {"lr": [0.01, 0.03, 0.1, 0.3], "batch-size": [32, 64, 128]}
 
 
 def accuracies(config: dict[str, Any]) -> Iterator[float]:
-    """The test accuracy at each evaluation. A tuner that has seen enough ends the training."""
-    with tempfile.TemporaryDirectory() as folder:
+    """Yields the test accuracy at each evaluation. Closing the generator stops the run."""
+    with tempfile.TemporaryDirectory() as directory:
         flags = [*FLAGS.split(), *(f"--{name}={value}" for name, value in config.items())]
-        command = ["windlass", "train", "--json", f"--run-dir={folder}/run", *flags]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as training:
+        command = ["windlass", "train", "--json", f"--run-dir={directory}/run", *flags]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
             try:
-                for line in training.stdout or []:
+                for line in process.stdout or []:
                     if "accuracy" in (evaluation := json.loads(line)):
                         yield evaluation["accuracy"]
             except GeneratorExit:
-                training.terminate()
+                process.terminate()
                 raise
-        if training.returncode:
-            raise RuntimeError(f"{' '.join(command)} ended with code {training.returncode}")
+        if process.returncode:
+            raise RuntimeError(f"{' '.join(command)} exited with code {process.returncode}")

@@ -1,7 +1,10 @@
 #!/usr/bin/env bash
-# Runs a command on a cluster of three machines, n1 to n3, with Slurm:  tests/clusters/cluster.sh COMMAND...
-# The machines are namespaces without a way out. Their processes, networks and mounts end with the command, however that
-# ends. What it leaves in its folder, /run/home, is in memory and gone as well. It needs root.
+# Runs a command on a Slurm cluster of three nodes, n1 to n3. It needs root.
+#
+# Usage: tests/clusters/cluster.sh COMMAND...
+#
+# The nodes are namespaces with no route to the outside. Their processes, networks and mounts are removed when the
+# command exits, for any reason. So is the command's working directory, /run/home, which is in memory.
 set -euo pipefail
 
 if [ "$1" != --inside ]; then
@@ -18,7 +21,7 @@ mount -t tmpfs none /run
 mount -t tmpfs none /etc/slurm
 mkdir /run/hosts /run/munge /run/slurm /run/home /run/tmp
 
-# n0 is the machine of the command and of Slurm's controller.
+# The command and the Slurm controller run on n0.
 hostname n0
 ip link set lo up
 ip link add lan up type bridge
@@ -52,12 +55,12 @@ ProctrackType=proctrack/linuxproc
 TaskPlugin=task/none
 SelectType=select/cons_tres
 NodeName=n[1-3] CPUs=2 RealMemory=1000
-# Jobs in the partition high preempt those in low.
+# Jobs in the partition `high` preempt those in `low`.
 PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
 PartitionName=low Nodes=ALL Default=YES PriorityTier=1
 PartitionName=high Nodes=ALL PriorityTier=2 PreemptMode=OFF
-# A job that went back into the queue waits until its credentials have expired: by default 2 minutes, at least 5 s.
+# A requeued job waits until its credentials expire. The default is 2 minutes, and the minimum is 5 s.
 AuthInfo=cred_expire=5
 SchedulerParameters=batch_sched_delay=0,sched_interval=1,bf_interval=1
 END

@@ -1,4 +1,4 @@
-"""The trials of examples/tuning/forest.py, which sleep for as long as each computes."""
+"""Stands in for examples/tuning/forest.py. Each trial sleeps for as long as the real one computes."""
 
 import json
 import os
@@ -11,7 +11,7 @@ from forest import FIRST as FIRST
 from forest import SPACE as SPACE
 
 SECONDS = Path(os.environ.get("TRIAL_SECONDS", "seconds.json"))
-# A line for each trial: when it began, and when it ended.
+# One line per trial, with its start and end times.
 RAN = SECONDS.with_name("ran")
 
 
@@ -20,8 +20,8 @@ def key(config: dict[str, Any]) -> str:
 
 
 def accuracies(config: dict[str, Any]) -> Iterator[float]:
-    began = time.time()
+    started = time.time()
     time.sleep(json.loads(SECONDS.read_text())[key(config)])
     with RAN.open("a") as ran:
-        ran.write(f"{began} {time.time()}\n")
+        ran.write(f"{started} {time.time()}\n")
     yield 0.0

@@ -1,10 +1,10 @@
-"""Checks the manifests of examples/kubernetes and runs their pods, without Kubernetes.
+"""Validates the manifests in examples/kubernetes and runs their pods, without Kubernetes.
 
-Jobs are checked against Kubernetes' own strict schema, the JobSet against the models of Kubeflow's client.
-The pods run on the machines of cluster.sh, with the host names, variables and mounts that they would have.
-The first pod is evicted while it trains. It and all others that fail come back at new addresses.
+Jobs are validated against the strict Kubernetes schema, and the JobSet against Kubeflow's client models.
+The pods run on the nodes of cluster.sh, with the host names, variables and mounts that they would have.
+The first pod is evicted during training. It and any other pod that fails restart at a new address.
 
-This file is not named like the package `kubernetes`: Ray looks for that in this folder when it is tried here.
+This file is not called kubernetes.py, because Ray would import it instead of the `kubernetes` package.
 """
 
 import os
@@ -22,24 +22,24 @@ import yaml
 from kubeflow_trainer_api import models
 
 REPOSITORY = Path(__file__).parents[2]
-# Slow links make the training last for 7 s.
-TRAINING = ["--model=softmax", "--passes=1", "--link-rate=20mbit", f"--data={REPOSITORY}/data/mnist"]
+# The slow links stretch the run to about 7 s.
+TRAINING = ["--model=softmax", "--epochs=1", "--link-rate=20mbit", f"--data={REPOSITORY}/data/mnist"]
 
 
 @dataclass
 class Pod:
-    """A pod, on machine n1, n2 or n3."""
+    """A pod on node n1, n2 or n3."""
 
     name: str
     index: int
     job: dict[str, Any]
-    machine: int
-    life: int = 0
+    node: int
+    restarts: int = 0
     process: subprocess.Popen[bytes] | None = None
 
     @property
     def address(self) -> str:
-        return f"10.78.0.{10 * (self.life + 1) + self.machine}"
+        return f"10.78.0.{10 * (self.restarts + 1) + self.node}"
 
     def start(self, volumes: dict[str, Path]) -> None:
         (container,) = self.job["template"]["spec"]["containers"]
@@ -64,7 +64,7 @@ class Pod:
             target = mount["mountPath"]
             script.append(f"mkdir -p {target}" if source.is_dir() else f"touch {target}")
             script.append(f"mount --bind {source} {target}")
-        command = ["nsenter", f"--net=/run/hosts/n{self.machine}.net"]
+        command = ["nsenter", f"--net=/run/hosts/n{self.node}.net"]
         command += ["unshare", "--mount", "--uts", "--pid", "--fork", "--mount-proc"]
         command += ["sh", "-ec", "\n".join([*script, 'exec "$@"']), "sh"]
         command += map(expanded, container["command"] + container.get("args", []))
@@ -76,7 +76,7 @@ class Pod:
 
 
 def unknown(given: Any, kept: Any, path: str = "") -> Iterator[str]:
-    """The fields that a model has left out, since it does not know them."""
+    """Yields the fields that the model dropped because it does not know them."""
     if isinstance(given, dict):
         for name, value in given.items():
             if name in (kept or {}):
@@ -89,13 +89,13 @@ def unknown(given: Any, kept: Any, path: str = "") -> Iterator[str]:
 
 
 def jobs(manifest: dict[str, Any]) -> dict[str, dict[str, Any]]:
-    """The checked specifications of all jobs, by what the names of their pods begin with."""
+    """Validates all jobs, and returns their specs by the prefix of their pods' names."""
     name = manifest["metadata"]["name"]
     found = {name: manifest["spec"]}
     if manifest["kind"] == "JobSet":
         kept = models.JobsetV1alpha2JobSet.from_dict(manifest).to_dict()
         if fields := list(unknown(manifest, kept)):
-            sys.exit(f"error: JobSet does not know {', '.join(fields)}")
+            sys.exit(f"error: unknown JobSet fields: {', '.join(fields)}")
         found = {
             f"{name}-{job['name']}-0": job["template"]["spec"] for job in manifest["spec"]["replicatedJobs"]
         }
@@ -106,14 +106,14 @@ def jobs(manifest: dict[str, Any]) -> dict[str, dict[str, Any]]:
 
 
 def write_names(pods: list[Pod], domain: str) -> None:
-    """Lets all machines find the pods by name, as the JobSet's service does."""
+    """Makes the pods' names resolvable on all nodes, as the JobSet's service does."""
     with open("/etc/hosts", "w") as names:
         names.write("127.0.0.1 localhost\n")
         names.writelines(f"{pod.address} {pod.name}.{domain} {pod.name}\n" for pod in pods)
 
 
 def run(manifest: dict[str, Any], volumes: dict[str, Path]) -> None:
-    """Runs all pods until each has ended with code 0."""
+    """Runs all pods until each has exited with code 0."""
     pods: list[Pod] = []
     for prefix, job in jobs(manifest).items():
         pods += [Pod(f"{prefix}-{n}", n, job, len(pods) + 1 + n) for n in range(job["completions"])]
@@ -131,11 +131,13 @@ def run(manifest: dict[str, Any], volumes: dict[str, Path]) -> None:
             code = pod.process and pod.process.poll()
             if not code:
                 continue
-            print(f"{pod.name} ended with code {code}", flush=True)
+            print(f"{pod.name} exited with code {code}", flush=True)
             rules = pod.job["podFailurePolicy"]["rules"]
-            if pod.life > 3 or any(code in rule.get("onExitCodes", {}).get("values", []) for rule in rules):
-                sys.exit(f"error: {pod.name} is not replaced any more")
-            pod.life += 1
+            if pod.restarts > 3 or any(
+                code in rule.get("onExitCodes", {}).get("values", []) for rule in rules
+            ):
+                sys.exit(f"error: {pod.name} failed permanently")
+            pod.restarts += 1
             write_names(pods, manifest["metadata"]["name"])
             pod.start(volumes)
     assert is_evicted and (events.parent / "model.safetensors").exists()
@@ -145,8 +147,8 @@ def main() -> None:
     for name in "jobset.yaml", "job.yaml":
         print(f"== {name}", flush=True)
         manifest = yaml.safe_load((REPOSITORY / "examples/kubernetes" / name).read_text())
-        folder = Path(name).with_suffix("").absolute()
-        volumes = {volume: folder / volume for volume in ("identities", "plan", "runs")}
+        directory = Path(name).with_suffix("").absolute()
+        volumes = {volume: directory / volume for volume in ("identities", "plan", "runs")}
         volumes["mnist"] = REPOSITORY / "data/mnist"
         for volume in "plan", "runs":
             volumes[volume].mkdir(parents=True)
@@ -155,7 +157,7 @@ def main() -> None:
         else:
             cluster = ["--servers=1", "--workers=2"]
             subprocess.run(["windlass", "identities", f"--out={volumes['identities']}", *cluster], check=True)
-            plan = [f"--out={volumes['plan']}/plan.toml", "--rejoin-deadline=600", *cluster, *TRAINING]
+            plan = [f"--out={volumes['plan']}/plan.toml", "--rejoin-timeout=600", *cluster, *TRAINING]
             subprocess.run(["windlass", "plan", *plan], check=True, stdout=subprocess.DEVNULL)
         run(manifest, volumes)
 

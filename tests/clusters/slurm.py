@@ -1,7 +1,7 @@
-"""Trains by examples/slurm/train.sbatch on the machines of cluster.sh: slurm.py preemption | time-limit
+"""Runs examples/slurm/train.sbatch on the nodes of cluster.sh. Usage: slurm.py preemption|time-limit
 
-The job has two servers and three workers. It is stopped, must go on by itself to the end, and may compute no
-more than the last 10 s again.
+The job has two servers and three workers. After Slurm stops it, it must resume and finish without help,
+and may repeat at most 10 s of training.
 """
 
 import json
@@ -14,25 +14,25 @@ from collections.abc import Callable
 from pathlib import Path
 
 REPOSITORY = Path(__file__).parents[2]
-MOST_COMPUTED_AGAIN_S = 10
+MAX_REPEATED_S = 10
 
 
-def said_by(*command: str) -> str:
+def output_of(*command: str) -> str:
     return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
-def wait_for(what: str, within_s: int, is_there: Callable[[], bool]) -> None:
-    end = time.monotonic() + within_s
-    while not is_there():
+def wait_for(what: str, timeout_s: int, condition: Callable[[], bool]) -> None:
+    end = time.monotonic() + timeout_s
+    while not condition():
         if time.monotonic() > end:
             logs = "".join(path.read_text() for path in Path().glob("slurm-*.out"))
-            sys.exit(f"error: not within {within_s} s: {what}\n{logs}")
+            sys.exit(f"error: timed out after {timeout_s} s waiting until {what}\n{logs}")
         time.sleep(0.2)
     print(what, flush=True)
 
 
-def computed_again_s(run: Path) -> list[float]:
-    """For each time that the run went on, the seconds from the checkpoint to the last push before."""
+def repeated_seconds(run: Path) -> list[float]:
+    """Returns, for each resume, the seconds between the restored checkpoint and the last push."""
     checkpoints: dict[int, int] = {}
     last_push, lost = 0, []
     for event in map(json.loads, (run / "events.jsonl").open()):
@@ -44,23 +44,23 @@ def computed_again_s(run: Path) -> list[float]:
             case "restored" if event["checkpoint"]:
                 lost.append(max(0.0, (last_push - checkpoints[event["checkpoint"]]) / 1e6))
             case "restored":
-                sys.exit("error: no last checkpoint was kept, so that the run went on from its beginning")
+                sys.exit("error: no final checkpoint was saved, so the run restarted from the beginning")
     return lost
 
 
 def main() -> None:
     os.environ["WINDLASS_DATA"] = f"{REPOSITORY}/data/mnist"
     preempted = sys.argv[1] == "preemption"
-    # Slow links make each pass last for 7 s.
+    # The slow links stretch each epoch to about 7 s.
     flags = ["--servers=2", "--model=softmax", "--link-rate=20mbit", "--checkpoint-every=1000s"]
-    flags.append("--passes=1" if preempted else "--passes=8")
+    flags.append("--epochs=1" if preempted else "--epochs=8")
     limits = [] if preempted else ["--time=1", "--signal=B:USR1@30"]
     example = f"{REPOSITORY}/examples/slurm/train.sbatch"
-    job = said_by("sbatch", "--parsable", *limits, example, *flags).strip()
+    job = output_of("sbatch", "--parsable", *limits, example, *flags).strip()
     run = Path("runs", job)
 
     def state() -> tuple[str, int]:
-        text = said_by("scontrol", "show", "job", job)
+        text = output_of("scontrol", "show", "job", job)
         found = re.search(r"JobState=(\w+).* Restarts=(\d+)", text, re.DOTALL)
         assert found, text
         return found[1], int(found[2])
@@ -69,7 +69,7 @@ def main() -> None:
         events = run / "events.jsonl"
         return events.exists() and '"applied"' in events.read_text()
 
-    wait_for("the job trains", 30, has_trained)
+    wait_for("the job is training", 30, has_trained)
     if preempted:
         time.sleep(2)
         subprocess.run(["srun", "--partition=high", "--nodes=3", "true"], check=True)
@@ -77,11 +77,11 @@ def main() -> None:
     wait_for("the job has ended", 300, lambda: state()[0] not in ("PENDING", "RUNNING", "COMPLETING"))
     print(Path(f"slurm-{job}.out").read_text(), flush=True)
 
-    lost = computed_again_s(run)
-    print(f"state {state()}; seconds computed again: {lost}")
+    lost = repeated_seconds(run)
+    print(f"state {state()}; seconds repeated: {lost}")
     summary = json.loads((run / "summary.json").read_text())
     assert state() == ("COMPLETED", len(lost)) and summary["completed"] and summary["workers"] == 3, summary
-    assert max(lost) <= MOST_COMPUTED_AGAIN_S
+    assert max(lost) <= MAX_REPEATED_S
 
 
 main()

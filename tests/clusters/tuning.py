@@ -1,8 +1,8 @@
-"""Runs examples/tuning on the machines of cluster.sh: tuning.py optuna | ray | table
+"""Runs examples/tuning on the nodes of cluster.sh. Usage: tuning.py optuna|ray|table
 
-`table` measures how both share the trials of forest.py among one, two and three machines, from the start of
-the first trial to the end of the last. Two cores are not three machines. So each trial is computed once, and
-then sleeps for as long.
+`table` measures how each tuner distributes the trials of forest.py over one, two and three nodes, from the
+start of the first trial to the end of the last. The nodes share one machine's cores, so each trial is timed
+once and then replaced by a sleep of that length.
 """
 
 import json
@@ -21,44 +21,44 @@ import emulated  # noqa: E402
 import forest  # noqa: E402
 
 
-def tune(tuner: str, machines: int, module: str, trials: int) -> str:
-    """Starts the example on so many machines, one trial at a time on each, and returns what it has said."""
-    command = ["srun", f"--nodes={machines}", "--ntasks-per-node=1"]
+def tune(tuner: str, nodes: int, module: str, trials: int) -> str:
+    """Runs the example with one trial at a time on each node, and returns its output."""
+    command = ["srun", f"--nodes={nodes}", "--ntasks-per-node=1"]
     if tuner == "ray":
         command += [
             "ray",
             "symmetric-run",
             "--address=n1:6379",
-            f"--min-nodes={machines}",
+            f"--min-nodes={nodes}",
             "--num-cpus=1",
             "--",
         ]
     command += ["python", f"{EXAMPLES}/with_{tuner}.py", module, str(trials)]
     if tuner == "optuna":
-        command.append(f"{module}-{machines}.journal")
+        command.append(f"{module}-{nodes}.journal")
     done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     if done.returncode:
-        sys.exit(f"error: code {done.returncode}: {' '.join(command)}\n{done.stdout[-5000:]}")
+        sys.exit(f"error: exit code {done.returncode}: {' '.join(command)}\n{done.stdout[-5000:]}")
     return done.stdout
 
 
 def check(tuner: str) -> None:
-    """Tunes the forest, whose defaults come first, and a training with Windlass."""
-    said = tune(tuner, 1, "forest", 2)
-    assert "2 trials, the best: 0.9390 with" in said and f"with {forest.DEFAULTS}" in said, said
-    said = tune(tuner, 3, "training", 4)
-    best = re.search(r"4 trials, the best: (0\.\d+) with", said)
-    assert best and float(best[1]) > 0.95, said
+    """Tunes the random forest, starting with its defaults, and then a Windlass run."""
+    output = tune(tuner, 1, "forest", 2)
+    assert "2 trials, best accuracy 0.9390 with" in output and f"with {forest.DEFAULTS}" in output, output
+    output = tune(tuner, 3, "training", 4)
+    best = re.search(r"4 trials, best accuracy (0\.\d+) with", output)
+    assert best and float(best[1]) > 0.95, output
     print(f"{tuner}: {best[0]} ...")
 
 
 def seconds_alone() -> dict[str, float]:
-    """Computes each trial of the forest, and returns the processor time that it took."""
+    """Runs each trial of the forest, and returns its CPU time."""
     seconds = {}
     for config in forest.FIRST:
-        began = time.process_time()
+        started = time.process_time()
         (accuracy,) = forest.accuracies(config)
-        seconds[emulated.key(config)] = time.process_time() - began
+        seconds[emulated.key(config)] = time.process_time() - started
         print(f"{seconds[emulated.key(config)]:5.2f} s  {accuracy:.4f}  {config}", flush=True)
     return seconds
 
@@ -66,19 +66,19 @@ def seconds_alone() -> dict[str, float]:
 def table() -> None:
     seconds = seconds_alone()
     emulated.SECONDS.write_text(json.dumps(seconds))
-    print(f"\n{len(seconds)} trials, {sum(seconds.values()):.0f} s one after the other\n")
-    print("| | nodes | time | speed-up | Karp-Flatt |\n|---|---|---|---|---|")
+    print(f"\n{len(seconds)} trials, {sum(seconds.values()):.0f} s in total\n")
+    print("| | nodes | time | speedup | Karp-Flatt |\n|---|---|---|---|---|")
     for tuner in "optuna", "ray":
         one = 0.0
-        for machines in 1, 2, 3:
+        for nodes in 1, 2, 3:
             emulated.RAN.unlink(missing_ok=True)
-            tune(tuner, machines, "emulated", len(seconds))
+            tune(tuner, nodes, "emulated", len(seconds))
             moments = [float(moment) for moment in emulated.RAN.read_text().split()]
             time_s = max(moments) - min(moments)
             one = one or time_s
-            # The share of the work that is serial, by Karp and Flatt: (1/S - 1/p) / (1 - 1/p).
-            serial = f"{(time_s / one - 1 / machines) / (1 - 1 / machines):.2f}" if machines > 1 else ""
-            print(f"| {tuner} | {machines} | {time_s:.0f} s | {one / time_s:.2f} | {serial} |", flush=True)
+            # The Karp-Flatt metric, the serial fraction of the work: (1/S - 1/p) / (1 - 1/p).
+            serial = f"{(time_s / one - 1 / nodes) / (1 - 1 / nodes):.2f}" if nodes > 1 else ""
+            print(f"| {tuner} | {nodes} | {time_s:.0f} s | {one / time_s:.2f} | {serial} |", flush=True)
 
 
 def main() -> None:
@@ -86,7 +86,7 @@ def main() -> None:
         "PYTHONPATH": ":".join(sys.path[-2:]),
         "TRIAL_SECONDS": str(emulated.SECONDS.absolute()),
         "WINDLASS_DATA": f"{REPOSITORY}/data/mnist",
-        # Ray keeps results and a token in the home directory, and on each machine files of its own.
+        # Ray stores results and its token in the home directory, and temporary files on each node.
         "HOME": os.getcwd(),
         "RAY_TMPDIR": "/run/tmp",
         "RAY_USAGE_STATS_ENABLED": "0",
