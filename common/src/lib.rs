@@ -14,6 +14,7 @@ pub mod optimizer;
 pub mod placement;
 pub mod plan;
 pub mod recorder;
+pub mod records;
 pub mod recycler;
 pub mod rng;
 pub mod schedule;

@@ -3,38 +3,18 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use serde::{Deserialize, Serialize};
 use windlass_common::codec::Codec;
 use windlass_common::ids::{ServerId, WorkerId};
 use windlass_common::kernels::floats::Floats;
 use windlass_common::layout::Layout;
 use windlass_common::plan::{Mode, Plan};
+use windlass_common::records::Costs;
 use windlass_transport::{Role, RunAuthority};
 use windlass_worker::is_in_parts;
 
 use crate::applying::{Applying, Stores, changes};
 use crate::bare::{self, Payload};
 use crate::computing::{Computed, Computing, Examples, threads};
-
-/// Processor seconds of one push, all processes together. Each of the three is measured while every core does
-/// the same, as in a run. If two cores are threads of one, each is slower then than alone.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Costs {
-    /// Computing the gradient, with examples of the plan's data.
-    pub gradient_s: f64,
-    /// Exchanging the bytes of the push, and of the values pulled for it, over bare QUIC with the endpoints
-    /// of a run. Bytes that need not be sent do not count.
-    pub wire_s: f64,
-    /// Encoding and decoding both with their codecs, and the update.
-    pub apply_s: f64,
-}
-
-impl Costs {
-    /// Pushes per second on this many cores that workers and servers share. No run can be faster.
-    pub fn pushes_per_s(&self, cores: usize) -> f64 {
-        cores as f64 / (self.gradient_s + self.wire_s + self.apply_s)
-    }
-}
 
 /// Pushes per second that emulated links allow, if the plan has any. Each worker's link carries this many
 /// bytes of a push up and of a pull down, both at once.

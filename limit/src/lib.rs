@@ -7,6 +7,7 @@ mod costs;
 mod kept;
 mod processor;
 
-pub use costs::{Costs, has_limit, links_pushes_per_s, measure, together, whole_wire_s};
+pub use costs::{has_limit, links_pushes_per_s, measure, together, whole_wire_s};
 pub use kept::{Kept, keep, kept, location};
 pub use processor::processor_time;
+pub use windlass_common::records::Costs;

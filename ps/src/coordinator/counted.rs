@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use windlass_common::ids::ShardId;
 use windlass_common::plan::Plan;
+use windlass_common::records::{Event, EventLine};
 
-use super::event_log::{EVENTS_FILE, LogLine, LoggedEvent};
+use super::event_log::EVENTS_FILE;
 use super::summary::Tally;
 
 /// The counts of a run.
@@ -41,10 +42,10 @@ impl Counted {
         Self { tally, logged: BTreeMap::new() }
     }
 
-    fn take(&mut self, line: &LogLine) {
+    fn take(&mut self, line: &EventLine) {
         match &line.event {
-            LoggedEvent::WentOn { .. } => self.tally.open_again(),
-            LoggedEvent::Applied(push) | LoggedEvent::Late(push) | LoggedEvent::Void(push) => {
+            Event::WentOn { .. } => self.tally.open_again(),
+            Event::Applied(push) | Event::Late(push) | Event::Void(push) => {
                 self.logged.insert(push.shard, push.number);
             }
             _ => {}
@@ -71,13 +72,13 @@ pub(crate) fn recount(
     let mut text = String::new();
     while reader.read_line(&mut text).with_context(of)? > 0 {
         if text.ends_with('\n') {
-            let line: LogLine = serde_json::from_str(&text).with_context(of)?;
+            let line: EventLine = serde_json::from_str(&text).with_context(of)?;
             match line.event {
-                LoggedEvent::Restored { checkpoint, .. } => {
+                Event::Restored { checkpoint, .. } => {
                     (restored, counts) = (checkpoint, None);
                     lines.clear();
                 }
-                LoggedEvent::Counted { counts: until_here } => {
+                Event::Counted { counts: until_here } => {
                     counts = Some(until_here);
                     lines.clear();
                 }

@@ -1,32 +1,13 @@
 //! Makes the points of a run's curves, which stay in its log when the lines about pushes are gone.
 
-use serde::{Deserialize, Serialize};
 use windlass_common::ids::Step;
 use windlass_common::plan::Plan;
+use windlass_common::records::CurvePoint;
 use windlass_common::wire::{Outcome, Record, Status};
 use windlass_ps_core::Time;
 
 /// Two points are at least this part of the time so far apart. A day then has 1,700 of them, and a year 2,900.
 const PARTS: u64 = 200;
-
-/// How far a run has come: the line `progress` of its log.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct CurvePoint {
-    /// Optimizer steps of shard 0.
-    pub steps: u64,
-    /// Examples applied.
-    pub examples: u64,
-    /// Examples whose gradients were computed for late or void pushes.
-    pub examples_wasted: u64,
-    /// UDP payload in both directions, since the servers were started.
-    pub wire_bytes: u64,
-    /// Mean loss of the pushes that were applied since the point before.
-    pub loss: Option<f64>,
-    /// Their mean staleness.
-    pub staleness: Option<f64>,
-    /// The learning rate of the servers.
-    pub rate: Option<f32>,
-}
 
 /// Sums over the pushes that shard 0 has applied since the last point.
 #[derive(Debug, Default)]

@@ -8,41 +8,17 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use serde::{Deserialize, Serialize};
-use windlass_common::ids::{Incarnation, Lineage, MembershipVersion, RunId, WorkerId};
+use windlass_common::ids::{Lineage, MembershipVersion, RunId};
+use windlass_common::records::{Decision, Placed};
 use windlass_common::wire::Member;
 use windlass_ps_core::Time;
-use windlass_ps_core::coordinator::{Placed, RunState};
+use windlass_ps_core::coordinator::RunState;
 
 /// The file's name in the run directory.
 pub const DECISIONS_FILE: &str = "decisions.jsonl";
 
 /// How long another coordinator that is just ending may hold the log.
 const IN_USE: Duration = Duration::from_secs(2);
-
-#[derive(Serialize, Deserialize)]
-#[serde(tag = "decision", rename_all = "lowercase")]
-enum Line {
-    /// From now on the run is in this lineage, and goes on from this checkpoint.
-    Lineage {
-        at_us: u64,
-        run: String,
-        lineage: Lineage,
-        checkpoint: Option<u64>,
-        /// The run goes on from the copies that servers have, if these are complete.
-        #[serde(default)]
-        copies: bool,
-    },
-    /// From now on this is the replica placement.
-    Placed { at_us: u64, placed: Placed },
-    /// From now on these workers take part.
-    Term {
-        at_us: u64,
-        #[serde(rename = "term")]
-        membership: MembershipVersion,
-        members: Vec<(WorkerId, Incarnation)>,
-    },
-}
 
 /// The decisions so far.
 #[derive(Debug, Default)]
@@ -103,11 +79,11 @@ impl Decisions {
         checkpoint: Option<u64>,
         copies: bool,
     ) -> io::Result<()> {
-        self.write(&Line::Lineage { at_us: now.0, run: run.to_string(), lineage, checkpoint, copies })
+        self.write(&Decision::Lineage { at_us: now.0, run: run.to_string(), lineage, checkpoint, copies })
     }
 
     pub(crate) fn placed(&mut self, now: Time, placed: &Placed) -> io::Result<()> {
-        self.write(&Line::Placed { at_us: now.0, placed: placed.clone() })
+        self.write(&Decision::Placed { at_us: now.0, placed: placed.clone() })
     }
 
     pub(crate) fn membership(
@@ -117,10 +93,10 @@ impl Decisions {
         members: &[Member],
     ) -> io::Result<()> {
         let members = members.iter().map(|m| (m.worker, m.incarnation)).collect();
-        self.write(&Line::Term { at_us: now.0, membership, members })
+        self.write(&Decision::Term { at_us: now.0, membership, members })
     }
 
-    fn write(&mut self, line: &Line) -> io::Result<()> {
+    fn write(&mut self, line: &Decision) -> io::Result<()> {
         let mut text = serde_json::to_vec(line)?;
         text.push(b'\n');
         self.file.set_len(self.sound)?;
@@ -153,17 +129,17 @@ fn lock(file: &File) -> io::Result<()> {
 }
 
 impl Decided {
-    fn take(&mut self, line: Line) {
+    fn take(&mut self, line: Decision) {
         match line {
-            Line::Placed { placed, .. } => self.placed = Some(placed),
-            Line::Lineage { run, lineage, copies, .. } => {
+            Decision::Placed { placed, .. } => self.placed = Some(placed),
+            Decision::Lineage { run, lineage, copies, .. } => {
                 if !copies {
                     self.placed = None;
                 }
                 self.run = u64::from_str_radix(&run, 16).ok().map(RunId);
                 self.lineage = self.lineage.max(lineage);
             }
-            Line::Term { membership, members, .. } => {
+            Decision::Term { membership, members, .. } => {
                 self.lives.membership = self.lives.membership.max(membership);
                 for (worker, incarnation) in members {
                     let last = self.lives.incarnations.entry(worker).or_default();
@@ -181,6 +157,8 @@ pub fn has_begun(directory: &Path) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use windlass_common::ids::{Incarnation, WorkerId};
+
     use super::*;
 
     #[test]

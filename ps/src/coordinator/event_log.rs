@@ -2,22 +2,14 @@
 
 mod shorten;
 
-use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
-use windlass_common::ids::{
-    ClientId, Examples, Incarnation, Lineage, MembershipVersion, Sequence, ServerId, ShardId, Step, Version,
-    WorkerId,
-};
 use windlass_common::plan::LogKeeps;
-use windlass_common::wire::{Outcome, Record, Source, Times};
-use windlass_ps_core::Time;
+use windlass_common::records::EventLine;
 
 use self::shorten::Shortening;
-use crate::coordinator::curve::CurvePoint;
 use crate::run::directory::RunDirectory;
 
 /// The file's name in the run directory.
@@ -40,176 +32,6 @@ pub(crate) struct EventLog {
     pushes_max: u64,
     pushes_kept: u64,
     shortening: Option<Shortening>,
-}
-
-/// A line of the log.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct LogLine {
-    /// Microseconds since 1970; for a push by the clock of its shard's server.
-    pub(crate) at_us: u64,
-    #[serde(flatten)]
-    pub(crate) event: LoggedEvent,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(tag = "event", rename_all = "lowercase")]
-pub(crate) enum LoggedEvent {
-    Started,
-    Applied(LoggedPush),
-    Late(LoggedPush),
-    Void(LoggedPush),
-    Progress(CurvePoint),
-    /// What a worker or shard 0 has spent on these federated rounds since its last such line.
-    Times {
-        source: Source,
-        rounds: Vec<(Step, Times)>,
-    },
-    Membership {
-        worker: WorkerId,
-        what: String,
-    },
-    /// What the script of a worker measures.
-    Metrics {
-        worker: WorkerId,
-        step: Step,
-        metrics: BTreeMap<String, f64>,
-    },
-    /// The workers that take part from now on, and the clients that are assigned to other workers by that.
-    Term {
-        #[serde(rename = "term")]
-        membership: MembershipVersion,
-        members: Vec<WorkerId>,
-        incarnations: Vec<Incarnation>,
-        moved_clients: Vec<ClientId>,
-        moved_to: Vec<WorkerId>,
-    },
-    /// A step or round asks these clients.
-    Opened(LoggedRound),
-    /// The clients that the open round asks are assigned to these workers from now on.
-    Dealt(LoggedRound),
-    /// A step or round is closed with these pushes, in the order of their reduction.
-    Closed(LoggedRound),
-    /// It is closed without any.
-    Abandoned(LoggedRound),
-    Dropped {
-        step: Step,
-        client: ClientId,
-    },
-    Checkpoint {
-        number: u64,
-    },
-    #[serde(rename = "no checkpoint")]
-    NoCheckpoint {
-        number: u64,
-        reason: String,
-    },
-    /// From here on the run is in this lineage. Lines above count only up to the checkpoint.
-    Restored {
-        lineage: Lineage,
-        checkpoint: Option<u64>,
-    },
-    /// From here on the run is in this lineage, and goes on from the copies of servers. All lines above
-    /// count.
-    #[serde(rename = "went on")]
-    WentOn {
-        lineage: Lineage,
-        primaries: Vec<ServerId>,
-        standbys: Vec<Option<ServerId>>,
-    },
-    /// The standby of a shard is complete.
-    Replicated {
-        shard: ShardId,
-        server: ServerId,
-    },
-    Interrupted {
-        reason: String,
-    },
-    #[serde(rename = "rolled back")]
-    RolledBack {
-        reason: String,
-    },
-    Ended {
-        reason: String,
-    },
-    /// The counts of the run until here. Older lines about pushes may be gone.
-    Counted {
-        counts: serde_json::Value,
-    },
-}
-
-/// The outcome of a push on one shard.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct LoggedPush {
-    /// The number of this record on its shard.
-    pub(crate) number: u64,
-    pub(crate) shard: ShardId,
-    worker: WorkerId,
-    incarnation: Incarnation,
-    #[serde(rename = "term")]
-    membership: MembershipVersion,
-    sequence: Sequence,
-    step: Step,
-    base: Version,
-    /// Only an applied push has a version and a staleness.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) version: Option<Version>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) staleness: Option<u64>,
-    pub(crate) client: ClientId,
-    examples: u32,
-    pub(crate) work: u64,
-    pub(crate) examples_applied: Examples,
-    /// `None` if it is not finite.
-    loss: Option<f32>,
-}
-
-/// The clients of a step or round, and their workers.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct LoggedRound {
-    step: Step,
-    pub(crate) clients: Vec<ClientId>,
-    workers: Vec<WorkerId>,
-}
-
-impl LoggedRound {
-    pub(crate) fn new(step: Step, clients: impl Iterator<Item = (ClientId, WorkerId)>) -> Self {
-        let (clients, workers) = clients.unzip();
-        Self { step, clients, workers }
-    }
-}
-
-impl LogLine {
-    pub(crate) fn new(at: Time, event: LoggedEvent) -> Self {
-        Self { at_us: at.0, event }
-    }
-
-    pub(crate) fn of_push(shard: ShardId, record: &Record) -> Self {
-        let &Record { number, at_us, membership, worker, incarnation, sequence, step, base, .. } = record;
-        let &Record { client, examples, work, examples_applied, loss, outcome, .. } = record;
-        let (event, version, staleness): (fn(LoggedPush) -> LoggedEvent, _, _) = match outcome {
-            Outcome::Applied { version, staleness } => (LoggedEvent::Applied, Some(version), Some(staleness)),
-            Outcome::Late { .. } => (LoggedEvent::Late, None, None),
-            Outcome::Void => (LoggedEvent::Void, None, None),
-        };
-        let event = event(LoggedPush {
-            number,
-            shard,
-            worker,
-            incarnation,
-            membership,
-            sequence,
-            step,
-            base,
-            version,
-            staleness,
-            client,
-            examples,
-            work,
-            examples_applied,
-            loss: Some(loss),
-        });
-        Self { at_us, event }
-    }
 }
 
 /// Opens a log to append to it. A last line that is not whole is removed, since its writer died.
@@ -286,7 +108,7 @@ impl EventLog {
         self.check(result);
     }
 
-    pub(crate) fn write(&mut self, line: &LogLine) {
+    pub(crate) fn write(&mut self, line: &EventLine) {
         self.line.clear();
         let written = serde_json::to_writer(&mut self.line, line).map_err(io::Error::from);
         self.line.push(b'\n');
@@ -351,14 +173,16 @@ fn buffered(file: File) -> BufWriter<File> {
 
 #[cfg(test)]
 mod tests {
+    use windlass_common::records::Event;
+
     use super::*;
 
     #[test]
     fn what_a_full_disk_leaves_of_the_log_are_whole_lines() {
         let full = OpenOptions::new().write(true).open("/dev/full").unwrap();
         let mut log = EventLog::on("/dev/full".into(), full);
-        let event = || LoggedEvent::Interrupted { reason: "nothing of this finds room".into() };
-        (0..2000).for_each(|at| log.write(&LogLine::new(Time(at), event())));
+        let event = || Event::Interrupted { reason: "nothing of this finds room".into() };
+        (0..2000).for_each(|at_us| log.write(&EventLine { at_us, event: event() }));
         assert!(log.failed && log.failure().starts_with("events.jsonl cannot be written: No space left"));
         let kept = log.file.buffer();
         assert!(kept.len() > 1000 && kept.ends_with(b"\n"));

@@ -5,9 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use windlass_common::ids::{ClientId, RunId, ShardId, WorkerId};
 use windlass_common::plan::{Mode, Plan};
+use windlass_common::records::{COMPLETED, ClientTally, Event, EventLine, RoundRecord, Summary, TimeShares};
 use windlass_common::wire::{Status, Stop, WorkerReport};
-
-use super::event_log::{LogLine, LoggedEvent, LoggedRound};
 
 /// The counts of a run. Pushes, steps and examples are those of shard 0; staleness is counted over all
 /// shards.
@@ -54,113 +53,19 @@ impl Open {
     }
 }
 
-/// The counts of one client over the rounds of a run.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ClientTally {
-    client: u32,
-    /// Rounds that asked it.
-    asked: u64,
-    /// Its pushes that rounds were closed with; without rounds, those that were applied.
-    aggregated: u64,
-    /// Its pushes that were late.
-    late: u64,
-    /// Rounds in which it dropped out.
-    dropped: u64,
-}
-
-/// The content of summary.json. Programs that start and observe a run add what only they can measure.
-#[derive(Debug, Serialize)]
-pub(crate) struct Summary {
-    name: String,
-    run: String,
-    mode: String,
-    model: String,
-    completed: bool,
-    reason: String,
-    /// Whether it failed by a worker's own fault, and would again.
-    repeats: bool,
-    seed: u64,
-    servers: u32,
-    shards: u32,
-    workers: u32,
-    /// Examples per step of a worker or client; null means all examples of a client.
-    batch: Option<u32>,
-    /// Pushes settled.
-    pushes: u64,
-    pushes_late: u64,
-    pushes_void: u64,
-    /// Pushes that count on some shards only, because their worker died in between; summed over shards.
-    pushes_partial: u64,
-    /// Optimizer steps.
-    steps: u64,
-    examples: u64,
-    /// Examples whose gradients were computed for late or void pushes.
-    examples_wasted: u64,
-    /// Federated rounds closed, and those of them that were abandoned without a quorum.
-    rounds: u64,
-    rounds_abandoned: u64,
-    /// Steps that were closed without a push, because all workers that were there at their beginning had
-    /// left.
-    steps_abandoned: u64,
-    /// The last membership version.
-    terms: u64,
-    /// How often the run has been restored.
-    lineage: u32,
-    /// Owners of data.
-    clients: u32,
-    /// The counts of each client, in modes where clients train.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    client_tallies: Vec<ClientTally>,
-    /// When step 0 began, in microseconds since 1970.
-    started_us: Option<u64>,
-    /// Microseconds since 1970.
-    first_step_us: Option<u64>,
-    last_step_us: u64,
-    /// From the first step to the last, without interruptions, seconds.
-    training_s: f64,
-    pushes_per_s: f64,
-    steps_per_s: f64,
-    examples_per_s: f64,
-    train_loss: Option<f32>,
-    payload_bytes_up: u64,
-    payload_bytes_down: u64,
-    wire_bytes_up: u64,
-    wire_bytes_down: u64,
-    staleness_mean: Option<f64>,
-    staleness_p95: Option<u64>,
-    /// Per worker the share of its time in which it did not compute; null if it was lost.
-    idle_share: Vec<Option<f64>>,
-    /// What the time of workers and shards was spent on.
-    time_shares: Option<TimeShares>,
-}
-
-/// Shares of the time of all workers together, and of all shards.
-#[derive(Debug, Serialize)]
-struct TimeShares {
-    compute: f64,
-    encode: f64,
-    wire: f64,
-    /// Waiting while shards held a request: to update values, and for other workers.
-    wait: f64,
-    /// The share of all shards' time in which they were working.
-    shards: f64,
-}
-
-impl TimeShares {
-    /// `None` if no worker has measured its time.
-    fn of(workers: &[(WorkerId, WorkerReport)], shards: u32, shards_us: u64) -> Option<Self> {
-        let measured = || workers.iter().map(|(_, r)| r).filter(|r| r.active_us > 0);
-        let sum = |part: fn(&WorkerReport) -> u64| measured().map(|r| part(r) as f64).sum::<f64>();
-        let all = sum(|r| r.active_us);
-        let longest = workers.iter().map(|(_, r)| r.active_us).max().unwrap_or(0);
-        (all > 0.0).then(|| Self {
-            compute: sum(|r| r.compute_us) / all,
-            encode: sum(|r| r.encode_us) / all,
-            wire: sum(|r| r.exchange_us.saturating_sub(r.held_us)) / all,
-            wait: sum(|r| r.held_us.min(r.exchange_us)) / all,
-            shards: shards_us as f64 / (longest as f64 * f64::from(shards)),
-        })
-    }
+/// How workers and shards spent their time; `None` if no worker has measured its time.
+fn time_shares(workers: &[(WorkerId, WorkerReport)], shards: u32, shards_us: u64) -> Option<TimeShares> {
+    let measured = || workers.iter().map(|(_, r)| r).filter(|r| r.active_us > 0);
+    let sum = |part: fn(&WorkerReport) -> u64| measured().map(|r| part(r) as f64).sum::<f64>();
+    let all = sum(|r| r.active_us);
+    let longest = workers.iter().map(|(_, r)| r.active_us).max().unwrap_or(0);
+    (all > 0.0).then(|| TimeShares {
+        compute: sum(|r| r.compute_us) / all,
+        encode: sum(|r| r.encode_us) / all,
+        wire: sum(|r| r.exchange_us.saturating_sub(r.held_us)) / all,
+        wait: sum(|r| r.held_us.min(r.exchange_us)) / all,
+        shards: shards_us as f64 / (longest as f64 * f64::from(shards)),
+    })
 }
 
 impl Tally {
@@ -203,27 +108,27 @@ impl Tally {
     }
 
     /// Counts a line of the log.
-    pub(crate) fn take(&mut self, line: &LogLine) {
+    pub(crate) fn take(&mut self, line: &EventLine) {
         match &line.event {
-            LoggedEvent::Started => {
+            Event::Started => {
                 // A run that goes on from a checkpoint has begun before.
                 self.goes_on = self.started_us.is_some();
                 self.started_us.get_or_insert(line.at_us);
             }
-            LoggedEvent::Opened(LoggedRound { clients, .. }) => {
+            Event::Opened(RoundRecord { clients, .. }) => {
                 clients.iter().for_each(|&client| self.client(client).asked += 1);
                 self.open = Open { asked: clients.clone(), dropped: Vec::new() };
             }
-            LoggedEvent::Dropped { client, .. } => {
+            Event::Dropped { client, .. } => {
                 self.client(*client).dropped += 1;
                 self.open.dropped.push(*client);
             }
-            LoggedEvent::Closed(_) => self.open = Open::default(),
-            LoggedEvent::Abandoned(_) => {
+            Event::Closed(_) => self.open = Open::default(),
+            Event::Abandoned(_) => {
                 self.abandoned += 1;
                 self.open = Open::default();
             }
-            LoggedEvent::Applied(push) => {
+            Event::Applied(push) => {
                 *self.staleness.entry(push.staleness.unwrap_or_default()).or_default() += 1;
                 if push.shard == ShardId(0) {
                     self.pushes += 1;
@@ -239,7 +144,7 @@ impl Tally {
                     }
                 }
             }
-            LoggedEvent::Late(push) if push.shard == ShardId(0) => {
+            Event::Late(push) if push.shard == ShardId(0) => {
                 self.pushes += 1;
                 self.late += 1;
                 self.wasted += push.work;
@@ -247,7 +152,7 @@ impl Tally {
                     self.client(push.client).late += 1;
                 }
             }
-            LoggedEvent::Void(push) if push.shard == ShardId(0) => {
+            Event::Void(push) if push.shard == ShardId(0) => {
                 // Its client may not be known.
                 self.pushes += 1;
                 self.void += 1;
@@ -282,7 +187,7 @@ impl Tally {
         let idle =
             |r: &WorkerReport| (r.active_us > 0).then(|| 1.0 - r.compute_us as f64 / r.active_us as f64);
         let (completed, reason) = match stop {
-            Stop::Completed => (true, "completed".to_owned()),
+            Stop::Completed => (true, COMPLETED.to_owned()),
             Stop::Failed { reason } => (false, reason.clone()),
         };
         Summary {
@@ -327,7 +232,8 @@ impl Tally {
             staleness_mean: self.staleness_mean(),
             staleness_p95: self.staleness_p95(),
             idle_share: workers.iter().map(|(_, r)| idle(r)).collect(),
-            time_shares: TimeShares::of(workers, plan.cluster.shards(), status.meter.shards_us),
+            time_shares: time_shares(workers, plan.cluster.shards(), status.meter.shards_us),
+            ..Summary::default()
         }
     }
 

@@ -11,6 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 use windlass_checkpoint::Manifest;
 use windlass_common::ids::{RunId, ServerId, ShardId, Step, WorkerId};
 use windlass_common::plan::Plan;
+use windlass_common::records::{COMPLETED, Event as LoggedEvent, EventLine, RoundRecord};
 use windlass_common::wire::{Begins, Body, Envelope, Order, Record, Report, Stop, Task};
 use windlass_ps_core::SessionId;
 use windlass_ps_core::coordinator::{Complete, Coordinator, Effect, Event, Placed};
@@ -22,7 +23,7 @@ use crate::connections::meter::Meters;
 use crate::coordinator::counted::Counted;
 use crate::coordinator::curve::Curve;
 use crate::coordinator::decisions::{DECISIONS_FILE, Decisions};
-use crate::coordinator::event_log::{EventLog, LogLine, LoggedEvent, LoggedRound};
+use crate::coordinator::event_log::EventLog;
 use crate::coordinator::message::{Input, LineageEnd, Outgoing, PlacedShards, PlacementOnce, in_words};
 use crate::coordinator::profiles::Profiles;
 use crate::coordinator::start::LineageStart;
@@ -72,7 +73,7 @@ pub(crate) fn spawn(
         Some(restore) => {
             if restore.placed.is_none() {
                 let checkpoint = restore.checkpoint;
-                log.write(&LogLine::new(now, LoggedEvent::Restored { lineage, checkpoint }));
+                log.write(&EventLine { at_us: now.0, event: LoggedEvent::Restored { lineage, checkpoint } });
             }
             // Shards are about to be told which records the log holds, and a restarted coordinator counts by
             // it.
@@ -248,7 +249,7 @@ impl Thread {
             if shard == ShardId(0) {
                 self.curve.add(record);
             }
-            let line = LogLine::of_push(shard, record);
+            let line = EventLine::of_push(shard, record);
             self.tally.take(&line);
             self.log.write(&line);
         }
@@ -256,7 +257,7 @@ impl Thread {
 
     /// Logs and counts what has happened.
     fn log_event(&mut self, event: LoggedEvent) {
-        let line = LogLine::new(clock::now(), event);
+        let line = EventLine { at_us: clock::now().0, event };
         self.tally.take(&line);
         self.log.write(&line);
     }
@@ -346,7 +347,7 @@ impl Thread {
             Effect::Opened { step, tasks } => self.log_event(LoggedEvent::Opened(round_of(step, &tasks))),
             Effect::Dropped { step, client } => self.log_event(LoggedEvent::Dropped { step, client }),
             Effect::Closed { step, cohort } => {
-                let round = LoggedRound::new(step, cohort.iter().map(|entry| (entry.client, entry.worker)));
+                let round = RoundRecord::new(step, cohort.iter().map(|entry| (entry.client, entry.worker)));
                 let is_abandoned = cohort.is_empty();
                 self.log_event(if is_abandoned {
                     LoggedEvent::Abandoned(round)
@@ -364,7 +365,7 @@ impl Thread {
             }
             Effect::End(stop) => {
                 let reason = match &stop {
-                    Stop::Completed => "completed".to_owned(),
+                    Stop::Completed => COMPLETED.to_owned(),
                     Stop::Failed { reason } => reason.clone(),
                 };
                 self.end_telemetry();
@@ -541,8 +542,8 @@ impl Thread {
     }
 }
 
-fn round_of(step: Step, tasks: &[Task]) -> LoggedRound {
-    LoggedRound::new(step, tasks.iter().map(|task| (task.client, task.worker)))
+fn round_of(step: Step, tasks: &[Task]) -> RoundRecord {
+    RoundRecord::new(step, tasks.iter().map(|task| (task.client, task.worker)))
 }
 
 fn with_logged(begins: Begins, logged: &BTreeMap<ShardId, u64>, plan: &Plan) -> Begins {

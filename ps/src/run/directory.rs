@@ -9,6 +9,7 @@ use anyhow::Context;
 use windlass_checkpoint::{Tensor, write_file};
 use windlass_common::ids::ShardId;
 use windlass_common::plan::Plan;
+use windlass_common::records::Summary;
 
 /// The folder for checkpoints in the run directory, unless another location is given.
 pub const CHECKPOINTS: &str = "checkpoints";
@@ -60,7 +61,7 @@ impl RunDirectory {
         write_file(&path, &[content]).with_context(|| format!("could not write {}", path.display()))
     }
 
-    pub(crate) fn write_summary(&self, summary: &impl serde::Serialize) -> io::Result<()> {
+    pub(crate) fn write_summary(&self, summary: &Summary) -> io::Result<()> {
         let text = serde_json::to_string_pretty(summary).map_err(io::Error::from)?;
         self.write(SUMMARY_FILE, text.as_bytes()).map_err(io::Error::other)
     }

@@ -1,10 +1,11 @@
 //! Lists everything that can happen to the coordinator, and everything it can ask for.
 
 use windlass_common::ids::{ClientId, MembershipVersion, ServerId, ShardId, Step, WorkerId};
+use windlass_common::records::Placed;
 use windlass_common::wire::{Body, Entry, Member, Meter, Order, Report, Stop, Task, WorkerReport};
 
 use super::checkpoints::Complete;
-use super::replica_placement::{Copy, Placed};
+use super::replica_placement::Copy;
 use crate::SessionId;
 
 /// What can happen to the coordinator.

@@ -24,7 +24,8 @@ use windlass_common::wire::{
 
 pub use checkpoints::{AGAIN_AFTER_S, Complete, GRACE_S, RunState, TAKEN_WITHIN_S};
 pub use event::{Effect, Event};
-pub use replica_placement::{Copy, PLACED_AGAIN_S, Placed, SEATED_WITHIN_S};
+pub use replica_placement::{Copy, PLACED_AGAIN_S, SEATED_WITHIN_S};
+pub use windlass_common::records::Placed;
 
 use crate::coordinator::checkpoints::Checkpoints;
 use crate::coordinator::closing::Closing;

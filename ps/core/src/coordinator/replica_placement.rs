@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use windlass_common::ids::{Incarnation, Lineage, ServerId, ShardId, Step};
 use windlass_common::plan::Mode;
+use windlass_common::records::Placed;
 use windlass_common::wire::{
     Begins, Body, CheckpointStatus, Entry, Order, Phase, Reject, ReplicaStatus, Replicas, Resume,
 };
@@ -50,34 +51,15 @@ pub struct Copy {
     pub closed: Vec<Entry>,
 }
 
-/// The replica placement of a lineage.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Placed {
-    /// The lineage.
-    pub lineage: Lineage,
-    /// The servers of each shard.
-    #[serde(rename = "seats")]
-    pub placement: Vec<Replicas>,
-    /// For each shard the lineage of the copy that its primary goes on with; `None` if it begins with a
-    /// checkpoint or with the initial values.
-    pub from: Vec<Option<Lineage>>,
-    /// Servers that are to have no shards as long as others can have them.
-    #[serde(default)]
-    pub drained: Vec<ServerId>,
-}
-
-impl Placed {
-    /// Whether this server's copy is known to hold all that its shard has shown, since this placement was
-    /// decided last.
-    fn is_sound(&self, server: ServerId, copy: &Copy) -> bool {
-        if copy.lineage == self.lineage {
-            return true;
-        }
-        // The copy was chosen for this lineage, and its server was not told.
-        let placement = self.placement.get(copy.shard.index());
-        let from = self.from.get(copy.shard.index()).copied().flatten();
-        placement.is_some_and(|replicas| replicas.primary == server) && from == Some(copy.lineage)
+/// Whether this server's copy is known to hold all that its shard has shown, since `placed` was decided last.
+fn is_sound(placed: &Placed, server: ServerId, copy: &Copy) -> bool {
+    if copy.lineage == placed.lineage {
+        return true;
     }
+    // The copy was chosen for this lineage, and its server was not told.
+    let placement = placed.placement.get(copy.shard.index());
+    let from = placed.from.get(copy.shard.index()).copied().flatten();
+    placement.is_some_and(|replicas| replicas.primary == server) && from == Some(copy.lineage)
 }
 
 impl Coordinator {
@@ -186,7 +168,7 @@ impl Coordinator {
                 |server, copy: &Copy| (copy.lineage, !before.drained.contains(&server), copy.is_primary);
             let is_better =
                 chosen.get(&copy.shard).is_none_or(|&(at, other)| rank(at, other) < rank(server, copy));
-            if before.is_sound(server, copy) && is_better {
+            if is_sound(before, server, copy) && is_better {
                 chosen.insert(copy.shard, (server, copy));
             }
         }

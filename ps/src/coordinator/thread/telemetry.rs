@@ -4,14 +4,13 @@
 
 use std::time::Instant;
 
+use windlass_common::records::{CurvePoint, Event};
 use windlass_common::wire::{Body, Profile};
 use windlass_ps_core::SessionId;
 use windlass_transport::Role;
 
 use super::{Session, Thread};
 use crate::clock;
-use crate::coordinator::curve::CurvePoint;
-use crate::coordinator::event_log::LoggedEvent;
 use crate::coordinator::profiles::LastStatus;
 
 impl Thread {
@@ -42,7 +41,7 @@ impl Thread {
         for mut profile in profiles {
             if !profile.rounds.is_empty() {
                 let (source, rounds) = (profile.source, std::mem::take(&mut profile.rounds));
-                self.log_event(LoggedEvent::Times { source, rounds });
+                self.log_event(Event::Times { source, rounds });
             }
             self.profiles.add(profile);
         }
@@ -64,7 +63,7 @@ impl Thread {
     fn log_point(&mut self) {
         let point = self.curve.point(clock::now(), &self.plan, &self.core.status());
         let (rate, examples_wasted) = (self.profiles.rate().or(point.rate), self.tally.wasted());
-        self.log_event(LoggedEvent::Progress(CurvePoint { rate, examples_wasted, ..point }));
+        self.log_event(Event::Progress(CurvePoint { rate, examples_wasted, ..point }));
     }
 
     fn broadcast(&mut self, body: &Body, is_for: impl Fn(&Session) -> bool) {

@@ -159,7 +159,7 @@ fn a_server_that_was_not_told_of_its_seat_still_has_the_copy_that_it_was_chosen_
         from: vec![Some(Lineage(2)), Some(Lineage(3)), Some(Lineage(3))],
         drained: vec![],
     };
-    let is_sound = |server, shard, lineage| placed.is_sound(ServerId(server), &copy(shard, lineage, true));
+    let is_sound = |server, shard, lineage| is_sound(&placed, ServerId(server), &copy(shard, lineage, true));
     assert!(is_sound(0, 0, 2) && is_sound(1, 1, 3) && is_sound(2, 0, 4));
     assert!(!is_sound(1, 0, 2), "another server was not chosen");
     assert!(!is_sound(0, 0, 3), "another copy was not chosen");

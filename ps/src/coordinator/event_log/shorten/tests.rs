@@ -1,13 +1,13 @@
 use windlass_common::ids::{
     ClientId, Examples, Incarnation, MembershipVersion, Sequence, ShardId, Step, Version, WorkerId,
 };
+use windlass_common::records::{Event, EventLine};
 use windlass_common::wire::{Outcome, Record};
-use windlass_ps_core::Time;
 
-use super::super::{EventLog, LogLine, LoggedEvent};
+use super::super::EventLog;
 use super::*;
 
-fn push(number: u64) -> LogLine {
+fn push(number: u64) -> EventLine {
     let record = Record {
         number,
         at_us: number,
@@ -24,21 +24,21 @@ fn push(number: u64) -> LogLine {
         loss: 0.5,
         outcome: Outcome::Applied { version: Version(number), staleness: 0 },
     };
-    LogLine::of_push(ShardId(0), &record)
+    EventLine::of_push(ShardId(0), &record)
 }
 
-fn other(number: u64) -> LogLine {
+fn other(number: u64) -> EventLine {
     let what = r#"said {"at_us":1,"event":"applied"} and left"#.to_owned();
-    LogLine::new(Time(number), LoggedEvent::Membership { worker: WorkerId(0), what })
+    EventLine { at_us: number, event: Event::Membership { worker: WorkerId(0), what } }
 }
 
 /// The moments of the lines about pushes, and of the others.
 fn moments(path: &Path) -> (Vec<u64>, Vec<u64>) {
     let text = fs::read_to_string(path).unwrap();
-    let lines = text.lines().map(|line| serde_json::from_str::<LogLine>(line).unwrap());
-    let (pushes, others): (Vec<LogLine>, _) =
-        lines.partition(|line| matches!(line.event, LoggedEvent::Applied(_)));
-    let moments = |lines: Vec<LogLine>| lines.iter().map(|line| line.at_us).collect();
+    let lines = text.lines().map(|line| serde_json::from_str::<EventLine>(line).unwrap());
+    let (pushes, others): (Vec<EventLine>, _) =
+        lines.partition(|line| matches!(line.event, Event::Applied(_)));
+    let moments = |lines: Vec<EventLine>| lines.iter().map(|line| line.at_us).collect();
     (moments(pushes), moments(others))
 }
 

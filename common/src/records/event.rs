@@ -1,0 +1,212 @@
+//! Defines the lines of `events.jsonl`: what happens to pushes, workers, rounds and checkpoints.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::evaluation::null_as_nan;
+use crate::ids::{
+    ClientId, Examples, Incarnation, Lineage, MembershipVersion, Sequence, ServerId, ShardId, Step, Version,
+    WorkerId,
+};
+use crate::wire::{Outcome, Record, Source, Times};
+
+/// A line of the event log.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct EventLine {
+    /// Microseconds since 1970; for a push, by the clock of its shard's server.
+    pub at_us: u64,
+    /// What happened.
+    #[serde(flatten)]
+    pub event: Event,
+}
+
+/// Something that happened in a run.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "event", rename_all = "lowercase")]
+#[allow(missing_docs, reason = "each variant describes its fields")]
+pub enum Event {
+    /// All planned processes have joined, and training starts or resumes.
+    Started,
+    /// A push changed the parameters of a shard.
+    Applied(PushRecord),
+    /// A push arrived after its step was closed.
+    Late(PushRecord),
+    /// A push was discarded because its worker was settled without it.
+    Void(PushRecord),
+    /// A point of the training curves.
+    Progress(CurvePoint),
+    /// The time that a worker or shard 0 spent on these federated rounds since its last such line.
+    Times { source: Source, rounds: Vec<(Step, Times)> },
+    /// A worker joined, left or was lost. `what` is for people to read.
+    Membership { worker: WorkerId, what: String },
+    /// Metrics that the script of a worker logged.
+    Metrics {
+        worker: WorkerId,
+        step: Step,
+        #[serde(deserialize_with = "null_as_nan")]
+        metrics: BTreeMap<String, f64>,
+    },
+    /// The new set of workers, and the clients that are reassigned as a result.
+    Term {
+        #[serde(rename = "term")]
+        membership: MembershipVersion,
+        members: Vec<WorkerId>,
+        incarnations: Vec<Incarnation>,
+        moved_clients: Vec<ClientId>,
+        moved_to: Vec<WorkerId>,
+    },
+    /// A step or round opens for these clients.
+    Opened(RoundRecord),
+    /// The clients of the open round are reassigned to these workers.
+    Dealt(RoundRecord),
+    /// A step or round closes with these pushes, in the order of their reduction.
+    Closed(RoundRecord),
+    /// A step or round closes without a push.
+    Abandoned(RoundRecord),
+    /// A client dropped out of a round.
+    Dropped { step: Step, client: ClientId },
+    /// A checkpoint is complete.
+    Checkpoint { number: u64 },
+    /// A checkpoint failed.
+    #[serde(rename = "no checkpoint")]
+    NoCheckpoint { number: u64, reason: String },
+    /// The run enters this lineage. Earlier lines count only up to the checkpoint.
+    Restored { lineage: Lineage, checkpoint: Option<u64> },
+    /// The run enters this lineage and resumes from the servers' copies of the shards. All earlier lines count.
+    #[serde(rename = "went on")]
+    WentOn { lineage: Lineage, primaries: Vec<ServerId>, standbys: Vec<Option<ServerId>> },
+    /// The standby of a shard is complete.
+    Replicated { shard: ShardId, server: ServerId },
+    /// The lineage ends, and the run will resume from the servers' copies of the shards.
+    Interrupted { reason: String },
+    /// The lineage ends, and the run will resume from its last checkpoint.
+    #[serde(rename = "rolled back")]
+    RolledBack { reason: String },
+    /// The run ended. The reason of a successful run is [`COMPLETED`](super::COMPLETED).
+    Ended { reason: String },
+    /// The coordinator's private counts up to this line. Older lines about pushes may have been removed.
+    Counted { counts: serde_json::Value },
+}
+
+/// The outcome of a push on one shard.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct PushRecord {
+    /// The number of this record on its shard, from 1.
+    pub number: u64,
+    /// The shard.
+    pub shard: ShardId,
+    /// The worker that sent the push.
+    pub worker: WorkerId,
+    /// The incarnation of that worker.
+    pub incarnation: Incarnation,
+    /// The membership version under which the client was assigned.
+    #[serde(rename = "term")]
+    pub membership: MembershipVersion,
+    /// The running number of the worker's pushes.
+    pub sequence: Sequence,
+    /// The step that the push is for.
+    pub step: Step,
+    /// The version of the parameters that the push was computed on.
+    pub base: Version,
+    /// The version that the push produced, if it was applied.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub version: Option<Version>,
+    /// Its staleness, if it was applied.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub staleness: Option<u64>,
+    /// The client whose data it was computed on.
+    pub client: ClientId,
+    /// Its weight: the batch size, or the number of the client's examples.
+    pub examples: u32,
+    /// Examples whose gradients were computed for it, counted with repetition.
+    pub work: u64,
+    /// Work applied on the shard, this push included.
+    pub examples_applied: Examples,
+    /// The mean loss; `None` in a file if it was not finite.
+    pub loss: Option<f32>,
+}
+
+/// The clients of a step or round, and their workers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RoundRecord {
+    /// The step or round.
+    pub step: Step,
+    /// The clients.
+    pub clients: Vec<ClientId>,
+    /// The worker of each client.
+    pub workers: Vec<WorkerId>,
+}
+
+/// A point of the training curves.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct CurvePoint {
+    /// Optimizer steps of shard 0.
+    pub steps: u64,
+    /// Examples applied.
+    pub examples: u64,
+    /// Examples whose gradients were computed for late or void pushes.
+    pub examples_wasted: u64,
+    /// UDP payload in both directions, since the servers were started.
+    pub wire_bytes: u64,
+    /// Mean loss of the pushes that were applied since the previous point.
+    pub loss: Option<f64>,
+    /// Their mean staleness.
+    pub staleness: Option<f64>,
+    /// The learning rate of the servers.
+    pub rate: Option<f32>,
+}
+
+impl RoundRecord {
+    /// The record of a step or round with these clients and their workers.
+    pub fn new(step: Step, clients: impl Iterator<Item = (ClientId, WorkerId)>) -> Self {
+        let (clients, workers) = clients.unzip();
+        Self { step, clients, workers }
+    }
+}
+
+impl EventLine {
+    /// The line for what a shard reported about a push.
+    pub fn of_push(shard: ShardId, record: &Record) -> Self {
+        let &Record { number, at_us, membership, worker, incarnation, sequence, step, base, .. } = record;
+        let &Record { client, examples, work, examples_applied, loss, outcome, .. } = record;
+        let (event, version, staleness): (fn(PushRecord) -> Event, _, _) = match outcome {
+            Outcome::Applied { version, staleness } => (Event::Applied, Some(version), Some(staleness)),
+            Outcome::Late { .. } => (Event::Late, None, None),
+            Outcome::Void => (Event::Void, None, None),
+        };
+        let event = event(PushRecord {
+            number,
+            shard,
+            worker,
+            incarnation,
+            membership,
+            sequence,
+            step,
+            base,
+            version,
+            staleness,
+            client,
+            examples,
+            work,
+            examples_applied,
+            loss: Some(loss),
+        });
+        Self { at_us, event }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_logged_nan_does_not_make_the_log_unreadable() {
+        let metrics = [("loss".to_owned(), f64::NAN)].into();
+        let event = Event::Metrics { worker: WorkerId(1), step: Step(2), metrics };
+        let text = serde_json::to_string(&EventLine { at_us: 3, event }).unwrap();
+        assert_eq!(text, r#"{"at_us":3,"event":"metrics","worker":1,"step":2,"metrics":{"loss":null}}"#);
+        let EventLine { event, .. } = serde_json::from_str(&text).unwrap();
+        assert!(matches!(event, Event::Metrics { metrics, .. } if metrics["loss"].is_nan()));
+    }
+}

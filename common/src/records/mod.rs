@@ -1,0 +1,23 @@
+//! Defines the records that a run writes to its directory, for every program that reads or writes them.
+//!
+//! | file | record |
+//! |---|---|
+//! | `summary.json` | [`Summary`] |
+//! | `evaluations.jsonl` | [`Evaluation`] |
+//! | `events.jsonl` | [`EventLine`] |
+//! | `decisions.jsonl` | [`Decision`] |
+//!
+//! Keys and event names are part of the file formats. A new field needs a default, so that files written by
+//! earlier releases stay readable.
+
+mod decision;
+mod evaluation;
+mod event;
+mod overruns;
+mod summary;
+
+pub use decision::{Decision, Placed};
+pub use evaluation::{Consistency, Evaluation, Metrics};
+pub use event::{CurvePoint, Event, EventLine, PushRecord, RoundRecord};
+pub use overruns::Overruns;
+pub use summary::{COMPLETED, ClientTally, Costs, LauncherSummary, Limit, Spread, Summary, TimeShares};

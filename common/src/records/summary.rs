@@ -1,0 +1,295 @@
+//! Defines `summary.json`, which server 0 writes when a run ends and the launcher completes.
+
+use serde::{Deserialize, Serialize};
+
+use super::evaluation::Evaluation;
+use super::overruns::Overruns;
+use crate::exit::FailureKind;
+
+/// The `reason` of a run that reached its goal, in the summary and in the event `ended`.
+pub const COMPLETED: &str = "completed";
+
+/// The results of a run. Pushes, steps and examples are those of shard 0; staleness is over all shards.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Summary {
+    /// The name in the plan.
+    pub name: String,
+    /// The run's id, as 16 hexadecimal digits.
+    pub run: String,
+    /// The mode with its settings.
+    pub mode: String,
+    /// The name of the model.
+    pub model: String,
+    /// Whether the run reached its goal.
+    pub completed: bool,
+    /// Why the run ended, for people to read.
+    pub reason: String,
+    /// The kind of failure, if it is one that programs treat specially.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failure_kind: Option<FailureKind>,
+    /// Whether a worker failed by its own fault, so that a restart would fail again.
+    pub repeats: bool,
+    /// The random seed.
+    pub seed: u64,
+    /// The number of servers.
+    pub servers: u32,
+    /// The number of shards on all servers.
+    pub shards: u32,
+    /// The number of planned workers.
+    pub workers: u32,
+    /// Examples per step of a worker or client; `None` means all examples of a client.
+    pub batch: Option<u32>,
+    /// Pushes settled: applied, late or void.
+    pub pushes: u64,
+    /// Pushes that arrived after their step was closed.
+    pub pushes_late: u64,
+    /// Pushes that were discarded because their worker was settled without them.
+    pub pushes_void: u64,
+    /// Pushes that count on some shards only, because their worker died in between; summed over shards.
+    pub pushes_partial: u64,
+    /// Optimizer steps.
+    pub steps: u64,
+    /// Examples applied.
+    pub examples: u64,
+    /// Examples whose gradients were computed for late or void pushes.
+    pub examples_wasted: u64,
+    /// Federated rounds closed.
+    pub rounds: u64,
+    /// Those of them that were abandoned without a quorum.
+    pub rounds_abandoned: u64,
+    /// Steps that were closed without a push, because all of their workers had left.
+    pub steps_abandoned: u64,
+    /// The last membership version.
+    pub terms: u64,
+    /// How many times the run was restored.
+    pub lineage: u32,
+    /// The number of data owners.
+    pub clients: u32,
+    /// The counts of each client, in federated modes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub client_tallies: Vec<ClientTally>,
+    /// When step 0 began, in microseconds since 1970.
+    pub started_us: Option<u64>,
+    /// When the first step was applied, in microseconds since 1970.
+    pub first_step_us: Option<u64>,
+    /// When the last step was applied, in microseconds since 1970.
+    pub last_step_us: u64,
+    /// Seconds from the first step to the last, excluding interruptions.
+    pub training_s: f64,
+    /// Pushes per second of that time.
+    pub pushes_per_s: f64,
+    /// Steps per second of that time.
+    pub steps_per_s: f64,
+    /// Examples per second of that time.
+    pub examples_per_s: f64,
+    /// Mean loss of the last pushes.
+    pub train_loss: Option<f32>,
+    /// Gradient bytes that servers received, after compression.
+    pub payload_bytes_up: u64,
+    /// Parameter bytes that servers sent, after compression.
+    pub payload_bytes_down: u64,
+    /// UDP payload bytes that servers received.
+    pub wire_bytes_up: u64,
+    /// UDP payload bytes that servers sent.
+    pub wire_bytes_down: u64,
+    /// Mean staleness of the applied pushes.
+    pub staleness_mean: Option<f64>,
+    /// The 95th percentile of their staleness.
+    pub staleness_p95: Option<u64>,
+    /// For each worker, the fraction of its time in which it did not compute; `None` if it did not report.
+    pub idle_share: Vec<Option<f64>>,
+    /// How workers and shards spent their time.
+    pub time_shares: Option<TimeShares>,
+    /// How closely workers kept to `--step-time`, summed over all workers.
+    #[serde(skip_serializing_if = "Overruns::is_empty")]
+    pub step_time: Overruns,
+    /// The fields that the launcher adds. A summary that only server 0 wrote has none of their keys.
+    #[serde(flatten, skip_serializing_if = "LauncherSummary::is_empty")]
+    pub launcher: LauncherSummary,
+}
+
+impl Summary {
+    /// The overruns of `--step-time`, if they [distort the timings](Overruns::distort_timings) of this run.
+    pub fn step_time_distortion(&self) -> Option<Overruns> {
+        self.step_time.distort_timings().then_some(self.step_time)
+    }
+}
+
+/// The part of a summary that only the launcher knows.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LauncherSummary {
+    /// Accuracy of the final model on the test data, 0 to 1.
+    pub test_accuracy: Option<f64>,
+    /// Mean loss of the final model on the test data.
+    pub test_loss: Option<f64>,
+    /// Seconds from the start of the launcher to the first step.
+    pub launch_to_first_step_s: Option<f64>,
+    /// The fraction of CPU time that the hypervisor gave to other virtual machines.
+    pub stolen_cpu_share: Option<f64>,
+    /// How many times each worker was restarted.
+    pub restarts: Vec<u32>,
+    /// How many times each server was restarted.
+    pub restarts_servers: Vec<u32>,
+    /// Accuracy of the final model on each client's held-out examples; `None` for a client without any.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub client_accuracy: Vec<Option<f64>>,
+    /// The spread of these accuracies.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client_accuracy_spread: Option<Spread>,
+    /// The peak throughput of the machine or its emulated links, if it is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub limit: Option<Limit>,
+    /// All evaluations, in order.
+    pub evaluations: Vec<Evaluation>,
+}
+
+impl LauncherSummary {
+    /// Whether no launcher has added anything.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// The counts of one client over the rounds of a run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientTally {
+    /// The client's number.
+    pub client: u32,
+    /// Rounds that selected it.
+    pub asked: u64,
+    /// Its pushes that were aggregated; without rounds, those that were applied.
+    pub aggregated: u64,
+    /// Its pushes that were late.
+    pub late: u64,
+    /// Rounds in which it dropped out.
+    pub dropped: u64,
+}
+
+/// Fractions of the combined time of all workers, and of all shards.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct TimeShares {
+    /// Computing gradients.
+    pub compute: f64,
+    /// Encoding pushes.
+    pub encode: f64,
+    /// Waiting for the network.
+    pub wire: f64,
+    /// Waiting while shards held a request: for the update, and for other workers.
+    pub wait: f64,
+    /// The fraction of the shards' time in which they were busy.
+    pub shards: f64,
+}
+
+/// The spread of the clients' accuracies.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Spread {
+    /// The mean over all clients.
+    pub mean: f64,
+    /// The population variance.
+    pub variance: f64,
+    /// The mean over the worst tenth of the clients, at least one.
+    pub worst_tenth: f64,
+    /// The mean over the best tenth of the clients, at least one.
+    pub best_tenth: f64,
+}
+
+impl Spread {
+    /// The spread of these values; `None` if there are none.
+    pub fn of(mut values: Vec<f64>) -> Option<Self> {
+        if values.is_empty() {
+            return None;
+        }
+        values.sort_by(f64::total_cmp);
+        let mean = |values: &[f64]| values.iter().sum::<f64>() / values.len() as f64;
+        let (tenth, all) = ((values.len() / 10).max(1), mean(&values));
+        Some(Self {
+            mean: all,
+            variance: values.iter().map(|v| (v - all).powi(2)).sum::<f64>() / values.len() as f64,
+            worst_tenth: mean(&values[..tenth]),
+            best_tenth: mean(&values[values.len() - tenth..]),
+        })
+    }
+}
+
+/// The peak throughput that CPUs or emulated links allow, and how close a run came to it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Limit {
+    /// The limit, in pushes per second.
+    pub pushes_per_s: f64,
+    /// The fraction of the limit that the run reached.
+    pub share: f64,
+    /// If CPUs are the limit: the number of cores.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cores: Option<usize>,
+    /// If CPUs are the limit: the minimum CPU time of a push.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub costs: Option<Costs>,
+    /// If CPUs are the limit: when the costs were measured, in microseconds since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub measured_us: Option<u64>,
+}
+
+/// CPU seconds of one push, summed over all processes. Each part is measured while every core does the same
+/// work, as in a run, because two hardware threads of one core slow each other down.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Costs {
+    /// Computing the gradient, with examples of the plan's data.
+    pub gradient_s: f64,
+    /// Exchanging the push and the pulled parameters over bare QUIC, with the endpoints of a run. Bytes that
+    /// need not be sent do not count.
+    pub wire_s: f64,
+    /// Encoding and decoding both with their codecs, and the update.
+    pub apply_s: f64,
+}
+
+impl Costs {
+    /// The most pushes per second on this many cores, shared by workers and servers.
+    pub fn pushes_per_s(&self, cores: usize) -> f64 {
+        cores as f64 / (self.gradient_s + self.wire_s + self.apply_s)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn optional_parts_have_keys_only_when_they_are_present() {
+        let mut summary = Summary::default();
+        let keys = ["failure_kind", "step_time", "test_accuracy", "evaluations"];
+        let written = serde_json::to_value(&summary).unwrap();
+        assert_eq!(keys.map(|key| written.get(key)), [None; 4]);
+
+        summary.failure_kind = Some(FailureKind::Diverged);
+        summary.step_time = Overruns { steps: 4, overruns: 1, emulated_us: 80, lost_us: 2 };
+        summary.launcher.restarts = vec![0];
+        let written = serde_json::to_value(&summary).unwrap();
+        let step_time = json!({"steps": 4, "overruns": 1, "emulated_us": 80, "lost_us": 2});
+        let expected = [json!("diverged"), step_time, Value::Null, json!([])];
+        assert_eq!(keys.map(|key| written.get(key).cloned()), expected.map(Some));
+        assert_eq!(Summary::deserialize(written).unwrap(), summary);
+    }
+
+    #[test]
+    fn overruns_distort_a_run_beyond_five_percent() {
+        let distortion = |lost_us| {
+            let step_time = Overruns { steps: 50, overruns: 1, emulated_us: 1_000_000, lost_us };
+            Summary { step_time, ..Summary::default() }.step_time_distortion().map(|o| o.extra_fraction())
+        };
+        assert_eq!([980, 50_000, 60_000].map(distortion), [None, None, Some(0.06)]);
+        assert_eq!(Summary::default().step_time_distortion(), None);
+    }
+
+    #[test]
+    fn clients_spread_around_their_mean() {
+        let spread = Spread::of((0..20).map(|i| f64::from(i) / 20.0).collect()).unwrap();
+        assert!((spread.mean - 0.475).abs() < 1e-12 && (spread.variance - 0.083_125).abs() < 1e-12);
+        assert_eq!((spread.worst_tenth, spread.best_tenth), (0.025, 0.925));
+        assert_eq!(Spread::of(vec![0.5]).unwrap().worst_tenth, 0.5);
+        assert_eq!(Spread::of(Vec::new()), None);
+    }
+}
