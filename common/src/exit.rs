@@ -1,5 +1,8 @@
 //! Names the exit codes that all programs share, so that scripts can tell failures apart.
 
+// The types that the archive macros derive cannot have docs or Debug.
+#![allow(missing_docs, missing_debug_implementations)]
+
 /// Why a program failed. Success is 0; 101 is a fault of the program itself, with a report of where.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
@@ -27,7 +30,18 @@ impl Exit {
 }
 
 /// The failures that programs treat differently from the rest, whatever their message says.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    rkyv::Archive,
+    rkyv::Serialize,
+    rkyv::Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
 #[serde(rename_all = "snake_case")]
 pub enum FailureKind {
     /// The loss became NaN or infinite.

@@ -168,9 +168,9 @@ fn serve_at<'a>(
         endpoint.shutdown(FAREWELL).await;
         match stop {
             Stop::Completed => Ok(()),
-            Stop::Failed { reason } => {
+            Stop::Failed { reason, kind } => {
                 let exit = if is_told.load(Ordering::Relaxed) { Exit::Interrupted } else { Exit::Run };
-                Err(anyhow::anyhow!(reason)).or_exit(exit)
+                Err(Failure::new(exit, reason).with_kind(kind))
             }
         }
     })

@@ -1,5 +1,6 @@
 //! Plays whole clusters that seeds draw, with everything that goes wrong in them, and verifies each.
 
+use windlass_common::exit::FailureKind;
 use windlass_common::ids::Step;
 use windlass_common::plan::{Mode, StalenessScaling};
 use windlass_common::wire::Stop;
@@ -66,8 +67,10 @@ fn a_training_that_diverges_ends_by_name() {
         // Where clients take the steps, the servers' rate is a share of what those come to.
         let schedule = constant(if mode.local().is_some() { 1.0 } else { rate });
         let config = Config { schedule, ..Config::new(1, mode, 2, 10_000) };
-        let Stop::Failed { reason } = verified(&config, false).run.stop else { panic!("{config} completes") };
-        assert!(reason.ends_with("the training diverged"), "{config}: {reason}");
+        let Stop::Failed { reason, kind } = verified(&config, false).run.stop else {
+            panic!("{config} completes")
+        };
+        assert_eq!(kind, Some(FailureKind::Diverged), "{config}: {reason}");
     }
 }
 

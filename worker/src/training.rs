@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
-use windlass_common::exit::Exit;
+use windlass_common::exit::{Exit, FailureKind};
 use windlass_common::ids::{ClientId, Step, WorkerId};
 use windlass_common::plan::{Membership, Partition, Plan};
 use windlass_common::wire::WorkerReport;
@@ -86,7 +86,7 @@ pub fn train_with(
         }
         Err(failure) => {
             // The fault is this worker's own. Unless it aborts the run, the others wait for it in vain.
-            let _ = client.abort(failure.to_string());
+            let _ = client.abort_as(failure.to_string(), failure.kind);
             Err(failure)
         }
     }
@@ -213,8 +213,8 @@ impl<'a> Batches<'a> {
     }
 }
 
-/// What the failure of a training says whose loss is no longer a number.
-pub const DIVERGED: &str = "the training diverged";
+/// Part of the message when the loss is not finite. To detect that failure, use [`FailureKind::Diverged`].
+pub const DIVERGED: &str = "training diverged";
 
 /// # Errors
 /// If the training has diverged.
@@ -222,8 +222,14 @@ pub(crate) fn check_loss(loss: f32, step: Step) -> Result<(), Failure> {
     if loss.is_finite() {
         return Ok(());
     }
-    let reason = anyhow!("the loss is {loss} at step {step}: {DIVERGED}; lower --rate");
-    Err(reason).or_exit(Exit::Run)
+    Err(diverged(&format!("the loss is {loss} at step {step}"), "--lr"))
+}
+
+/// The failure for a loss or update that is not finite. `flag` sets the learning rate that led to it.
+pub(crate) fn diverged(symptom: &str, flag: &str) -> Failure {
+    Failure::new(Exit::Run, format!("{DIVERGED}: {symptom}"))
+        .with_kind(FailureKind::Diverged)
+        .with_hint(format!("lower `{flag}`"))
 }
 
 pub(crate) fn microseconds(time: Duration) -> u64 {

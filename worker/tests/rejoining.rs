@@ -305,7 +305,7 @@ async fn a_run_that_has_ended_is_not_joined_again() {
         life.answer_first(&scene, 0, 1.0).await;
         life.is_pushed(1, 0, 0, 0).await;
         life.shards[1].say(stale(1, 2)).await;
-        life.control.say(Body::Stop(Stop::Failed { reason: "worker 1 was lost".into() })).await;
+        life.control.say(Body::Stop(Stop::failed("worker 1 was lost"))).await;
         // The client's end of the stream says that it has heard.
         while life.control.hear().await.is_some() {}
     };

@@ -94,7 +94,7 @@ async fn next(run: &str, statuses: &mut StatusStream) -> Outcome<Option<Box<Stat
         Ok(Seen::Status(status)) if status.phase == Phase::Failed => Ok(None),
         Ok(Seen::Status(status)) => Ok(Some(status)),
         Ok(Seen::Stopped(Stop::Completed)) => Err(failed(format!("the run {run} is complete"))),
-        Ok(Seen::Stopped(Stop::Failed { reason })) => Err(failed(reason)),
+        Ok(Seen::Stopped(Stop::Failed { reason, .. })) => Err(failed(reason)),
         Err(ClientError::Rejected(reason)) => Err(failed(reason.to_string())),
         Err(_) => Ok(None),
     }

@@ -72,7 +72,7 @@ async fn watch(flags: &WatchFlags, view: &RunAddress) -> Outcome<()> {
     show.clear();
     match stop {
         Stop::Completed => crate::ui::print(&format!("the run {} is complete\n", plan.name)),
-        Stop::Failed { reason } => {
+        Stop::Failed { reason, .. } => {
             Err(Failure::new(Exit::Run, format!("the run {} could not go on: {reason}", plan.name)))
         }
     }

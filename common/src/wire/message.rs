@@ -10,6 +10,7 @@ use super::reject::Reject;
 use super::replica::{LogEntry, Replicas};
 use super::status::Status;
 use crate::codec::Codec;
+use crate::exit::FailureKind;
 use crate::ids::{
     ClientId, Examples, Incarnation, Lineage, MembershipVersion, RunId, Sequence, ServerId, ShardId, Step,
     Version, WorkerId,
@@ -70,7 +71,7 @@ pub enum Body {
     /// false this ends a run with fixed membership.
     Leave(WorkerReport),
     /// A worker ends the run for this reason. Only its newest incarnation is heard.
-    Abort { reason: String },
+    Abort { reason: String, kind: Option<FailureKind> },
     /// The process of a server is told to end. The coordinator ends the run, after a last checkpoint if it
     /// keeps any.
     ShutDown,
@@ -574,6 +575,13 @@ pub struct Meter {
 pub enum Stop {
     /// It has reached its goal, and the result is written.
     Completed,
-    /// It could not go on.
-    Failed { reason: String },
+    /// It could not go on. `reason` is for people to read; programs look at `kind`.
+    Failed { reason: String, kind: Option<FailureKind> },
+}
+
+impl Stop {
+    /// A failure of no particular kind.
+    pub fn failed(reason: impl Into<String>) -> Self {
+        Self::Failed { reason: reason.into(), kind: None }
+    }
 }

@@ -25,7 +25,7 @@ pub use status::{
 };
 
 /// The version of the messages. A program of another version is refused for that.
-pub const PROTOCOL: u16 = 18;
+pub const PROTOCOL: u16 = 19;
 /// Longest header, in bytes. A plan with the most variables fits.
 pub const HEADER_BYTES_MAX: usize = 32 << 20;
 
@@ -215,7 +215,7 @@ mod tests {
             Body::Residual { checkpoint: 5, client: ClientId(9), payload_bytes: 2600 },
             Body::ResidualsSent { checkpoint: 5, has_gone_on: false },
             Body::RestoreResidual { client: ClientId(9), payload_bytes: 2600 },
-            Body::Stop(Stop::Failed { reason: "worker 1 is gone".into() }),
+            Body::Stop(Stop::failed("worker 1 is gone")),
             Body::Order {
                 shard: ShardId(1),
                 order: Order::Open {

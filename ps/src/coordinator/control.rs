@@ -120,8 +120,8 @@ impl Reader {
                 return self.report(server, shard, report).await;
             }
             (Body::ServerReport(meter), Role::Server(server)) => Event::Measured { server, meter },
-            (Body::Abort { reason }, Role::Worker(worker)) => {
-                Event::Abort { session: Some(session), reason: format!("{worker}: {reason}") }
+            (Body::Abort { reason, kind }, Role::Worker(worker)) => {
+                Event::Abort { session: Some(session), reason: format!("{worker}: {reason}"), kind }
             }
             (Body::ShutDown, Role::Server(server)) => Event::ServerShutDown { session, server },
             (_, peer) => return Err(SessionError::Refused(Reject::NotAllowed { role: peer.to_string() })),

@@ -186,9 +186,9 @@ impl Tally {
         let first_pushes = self.pushes.checked_div(self.steps).unwrap_or(0);
         let idle =
             |r: &WorkerReport| (r.active_us > 0).then(|| 1.0 - r.compute_us as f64 / r.active_us as f64);
-        let (completed, reason) = match stop {
-            Stop::Completed => (true, COMPLETED.to_owned()),
-            Stop::Failed { reason } => (false, reason.clone()),
+        let (completed, reason, failure_kind) = match stop {
+            Stop::Completed => (true, COMPLETED.to_owned(), None),
+            Stop::Failed { reason, kind } => (false, reason.clone(), *kind),
         };
         Summary {
             name: plan.name.clone(),
@@ -197,6 +197,7 @@ impl Tally {
             model: plan.model.name.clone(),
             completed,
             reason,
+            failure_kind,
             repeats: status.repeats,
             seed: plan.seed,
             servers: plan.cluster.servers,

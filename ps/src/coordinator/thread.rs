@@ -366,7 +366,7 @@ impl Thread {
             Effect::End(stop) => {
                 let reason = match &stop {
                     Stop::Completed => COMPLETED.to_owned(),
-                    Stop::Failed { reason } => reason.clone(),
+                    Stop::Failed { reason, .. } => reason.clone(),
                 };
                 self.end_telemetry();
                 self.log_event(LoggedEvent::Ended { reason });

@@ -223,7 +223,7 @@ async fn lineage(
     }
 
     let mut every = tokio::time::interval(METER_EVERY);
-    let gone = || LineageEnd::Stop(Stop::Failed { reason: "the coordinator's thread is gone".into() });
+    let gone = || LineageEnd::Stop(Stop::failed("the coordinator's thread is gone"));
     let end = loop {
         tokio::select! {
             Some(settled) = settled.recv() => {
@@ -251,7 +251,7 @@ async fn lineage(
                 Some(incoming) => {
                     incoming.spawn(|incoming| connection(incoming, Arc::clone(&shared)));
                 }
-                None => break LineageEnd::Stop(Stop::Failed { reason: "the socket of server 0 is gone".into() }),
+                None => break LineageEnd::Stop(Stop::failed("the socket of server 0 is gone")),
             },
             _ = every.tick() => tell(&inputs, measured(&shared.meters)).await,
         }
@@ -260,7 +260,7 @@ async fn lineage(
     if let LineageEnd::RollBack(counted) = &end {
         shared.connections.close(message::in_words(counted.is_some()));
         return Ok(match process.is_interrupted {
-            true => LineageEnd::Stop(Stop::Failed { reason: "server 0 was told to end".into() }),
+            true => LineageEnd::Stop(Stop::failed("server 0 was told to end")),
             false => end,
         });
     }

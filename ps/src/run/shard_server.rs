@@ -121,7 +121,7 @@ async fn lineage(server: &mut ShardServer<'_>, within: Duration) -> Result<End, 
     let connection = tokio::select! {
         connection = connecting => connection.or_exit(Exit::Network)?,
         () = &mut process.interrupted => {
-            return Ok(End::Stop(Stop::Failed { reason: format!("{id} was told to end") }));
+            return Ok(End::Stop(Stop::failed(format!("{id} was told to end"))));
         }
     };
     let silent = || {
@@ -133,7 +133,7 @@ async fn lineage(server: &mut ShardServer<'_>, within: Duration) -> Result<End, 
     let introduced = tokio::select! {
         introduced = introduce(&connection, introduction, silence) => introduced,
         () = &mut process.interrupted => {
-            return Ok(End::Stop(Stop::Failed { reason: format!("{id} was told to end") }));
+            return Ok(End::Stop(Stop::failed(format!("{id} was told to end"))));
         }
     };
     let Some(introduced) = introduced else { return Err(silent()).or_exit(Exit::Network) };
@@ -207,7 +207,7 @@ async fn lineage(server: &mut ShardServer<'_>, within: Duration) -> Result<End, 
     // After this server was told to end, the coordinator has this long to end the run.
     let mut ending = std::pin::pin!(sleep(Duration::MAX));
 
-    let failed = |reason: String| End::Stop(Stop::Failed { reason });
+    let failed = |reason: String| End::Stop(Stop::failed(reason));
     // A coordinator that is gone may come back.
     let lost = |reason: String| match goes_back {
         true => {

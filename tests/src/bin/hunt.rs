@@ -193,7 +193,7 @@ fn hunter(flags: &Flags, next: &AtomicU64, played: &AtomicU64, is_over: &AtomicB
 fn in_short(stop: &Stop) -> String {
     match stop {
         Stop::Completed => "completed".into(),
-        Stop::Failed { reason } => {
+        Stop::Failed { reason, .. } => {
             let is_digit = |c: char| c.is_ascii_digit();
             reason.chars().map(|c| if is_digit(c) { '#' } else { c }).take(90).collect()
         }

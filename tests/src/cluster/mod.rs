@@ -14,6 +14,7 @@ pub(crate) mod result;
 
 use std::collections::{BTreeMap, VecDeque};
 
+use windlass_common::exit::FailureKind;
 use windlass_common::ids::{Incarnation, Lineage, RunId, ServerId, ShardId, Step, WorkerId};
 use windlass_common::layout::Layout;
 use windlass_common::placement::Placement;
@@ -277,7 +278,8 @@ impl<'a> Cluster<'a> {
                 }
                 Wish::Abort { reason } => {
                     let session = Some(self.seats[&worker].session);
-                    self.tell_coordinator(node, coordinator::Event::Abort { session, reason });
+                    let kind = Some(FailureKind::Diverged);
+                    self.tell_coordinator(node, coordinator::Event::Abort { session, reason, kind });
                 }
             }
         }

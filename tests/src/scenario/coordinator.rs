@@ -132,7 +132,7 @@ impl Played {
                 let (worker, process) = (command::worker(&command.words[1])?, command.need("process")?);
                 Event::Exited { session, worker, process, how: "its process ended".into() }
             }
-            "abort" => Event::Abort { session: None, reason: command.words.join(" ") },
+            "abort" => Event::Abort { session: None, reason: command.words.join(" "), kind: None },
             "placed" => Event::Placed(Ok(self.placed.clone())),
             "not-placed" => Event::Placed(Err(command.words.join(" "))),
             "stored" => Event::Stored(Ok(())),

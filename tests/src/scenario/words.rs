@@ -111,7 +111,7 @@ pub(super) fn placed(placed: &Placed) -> String {
 pub(super) fn stop(stop: &Stop) -> String {
     match stop {
         Stop::Completed => "completed".into(),
-        Stop::Failed { reason } => format!("failed: {reason}"),
+        Stop::Failed { reason, .. } => format!("failed: {reason}"),
     }
 }
 

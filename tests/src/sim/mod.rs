@@ -423,7 +423,7 @@ pub fn verified(config: &Config, is_logged: bool) -> Played {
     played.counts.merge(&counts);
     match &played.run.stop {
         Stop::Completed => played.counts.add("completed", 1),
-        Stop::Failed { reason } => {
+        Stop::Failed { reason, .. } => {
             let may_fail = !config.must_complete() || played.counts.of("diverged") > 0;
             assert!(may_fail, "the run had to get over what went wrong, and ended: {reason}");
             assert!(!reason.is_empty(), "a run that fails says why");

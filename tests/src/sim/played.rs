@@ -23,12 +23,12 @@ impl World<'_> {
         }
         let kept = self.kept();
         let log = LINES.with_borrow_mut(std::mem::take);
-        let stop = self.stop.take().unwrap_or(Stop::Failed { reason: "the coordinator is gone".into() });
+        let stop = self.stop.take().unwrap_or(Stop::failed("the coordinator is gone"));
         let mut eras = std::mem::take(&mut self.eras);
         let is_replicated = self.has_replicas();
         let last = eras.remove(&self.lineage).expect("every lineage has a history");
         let went_back = |era| {
-            let stop = Stop::Failed { reason: "the run went back".into() };
+            let stop = Stop::failed("the run went back");
             self.run_of(era, stop, Vec::new(), Vec::new())
         };
         // A lineage in which nothing was begun has no outcome.

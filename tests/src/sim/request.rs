@@ -1,5 +1,6 @@
 //! Plays what a worker does between two answers: request, compute, notice a lost connection or a silent peer.
 
+use windlass_common::exit::FailureKind;
 use windlass_common::ids::{ShardId, WorkerId};
 use windlass_common::rng::{Purpose, Rng};
 use windlass_common::wire::WorkerReport;
@@ -103,6 +104,7 @@ impl World<'_> {
                     self.say_last(worker, |session| coordinator::Event::Abort {
                         session: Some(session),
                         reason,
+                        kind: Some(FailureKind::Diverged),
                     });
                 }
             }

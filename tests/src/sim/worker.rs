@@ -337,7 +337,11 @@ impl World<'_> {
         {
             let session = Some(SessionId(control as u64));
             let reason = format!("{worker}: the loss is no number");
-            self.send(control, UP, Message::Coordinator(coordinator::Event::Abort { session, reason }));
+            self.send(
+                control,
+                UP,
+                Message::Coordinator(coordinator::Event::Abort { session, reason, kind: None }),
+            );
         }
     }
 

@@ -18,6 +18,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 use windlass_common::codec::factors::Product;
+use windlass_common::exit::FailureKind;
 use windlass_common::ids::{ClientId, WorkerId};
 use windlass_common::kernels::floats::Floats;
 use windlass_common::plan::{Every, Membership, Plan};
@@ -367,9 +368,17 @@ impl BlockingClient {
     ///
     /// # Errors
     /// As [`Client::abort`].
-    pub fn abort(mut self, reason: String) -> Result<(), ClientError> {
+    pub fn abort(self, reason: String) -> Result<(), ClientError> {
+        self.abort_as(reason, None)
+    }
+
+    /// As [`Client::abort_as`].
+    ///
+    /// # Errors
+    /// As [`Client::abort`].
+    pub fn abort_as(mut self, reason: String, kind: Option<FailureKind>) -> Result<(), ClientError> {
         let client = self.out_of_place()?;
-        self.driver.drive(client.abort(reason))
+        self.driver.drive(client.abort_as(reason, kind))
     }
 
     /// As [`Client::close`].

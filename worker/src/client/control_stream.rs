@@ -337,9 +337,7 @@ async fn listen(
                 Body::Refused(reason @ (Reject::LeaseExpired { .. } | Reject::Stalled { .. })) => {
                     CoordinatorMessage::GivenUp(reason)
                 }
-                Body::Refused(reason) => {
-                    CoordinatorMessage::Stop(Stop::Failed { reason: reason.to_string() })
-                }
+                Body::Refused(reason) => CoordinatorMessage::Stop(Stop::failed(reason.to_string())),
                 Body::NotYet { .. } | Body::Alive => continue,
                 Body::Sample => {
                     sampling.asked.notify_one();

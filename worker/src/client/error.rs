@@ -108,7 +108,7 @@ impl ClientError {
     pub(crate) fn ended(stop: &Stop) -> Self {
         match stop {
             Stop::Completed => Self::Ended("it is complete".into()),
-            Stop::Failed { reason } => Self::Ended(reason.clone()),
+            Stop::Failed { reason, .. } => Self::Ended(reason.clone()),
         }
     }
 }

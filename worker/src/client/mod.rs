@@ -32,6 +32,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc::UnboundedReceiver;
+use windlass_common::exit::FailureKind;
 use windlass_common::ids::{ClientId, Step, VariableId, WorkerId};
 use windlass_common::kernels::floats::Floats;
 use windlass_common::layout::Layout;
@@ -396,9 +397,17 @@ impl Client {
     ///
     /// # Errors
     /// If the coordinator could not be told within [`Patience::farewell`].
-    pub async fn abort(mut self, reason: String) -> Result<(), ClientError> {
+    pub async fn abort(self, reason: String) -> Result<(), ClientError> {
+        self.abort_as(reason, None).await
+    }
+
+    /// As [`abort`](Self::abort), with a kind of failure that reaches observers and the summary of the run.
+    ///
+    /// # Errors
+    /// As [`abort`](Self::abort).
+    pub async fn abort_as(mut self, reason: String, kind: Option<FailureKind>) -> Result<(), ClientError> {
         let within = self.options.patience.farewell;
-        let told = self.session.say_last(vec![Body::Abort { reason }], within).await;
+        let told = self.session.say_last(vec![Body::Abort { reason, kind }], within).await;
         self.endpoint.shutdown(within).await;
         told
     }

@@ -6,7 +6,6 @@ mod local;
 use std::sync::Arc;
 use std::time::Instant;
 
-use anyhow::anyhow;
 use windlass_common::cohort;
 use windlass_common::exit::Exit;
 use windlass_common::ids::{ClientId, Step};
@@ -22,7 +21,7 @@ use crate::client::{BlockingClient, Gradient, Next, PushResult, Work};
 use crate::data::Owned;
 use crate::emulation::Emulation;
 use crate::models::Model;
-use crate::training::{DIVERGED, failure};
+use crate::training::{diverged, failure};
 
 /// The state of a worker that trains clients.
 struct Trainer<'a> {
@@ -145,10 +144,12 @@ impl Trainer<'_> {
             )
             .or_exit(Exit::Run)?;
         let loss = done.loss;
-        if !loss.is_finite() || !push.iter().all(|x| x.is_finite()) {
-            let reason =
-                anyhow!("the loss of {client} is {loss} in round {round}: {DIVERGED}; lower --local-rate");
-            return Err(reason).or_exit(Exit::Run);
+        if !loss.is_finite() {
+            return Err(diverged(&format!("the loss of {client} is {loss} in round {round}"), "--local-lr"));
+        }
+        if !push.iter().all(|x| x.is_finite()) {
+            let symptom = format!("the update of {client} is not finite in round {round}");
+            return Err(diverged(&symptom, "--local-lr"));
         }
         self.report.steps += 1;
         self.report.work += done.work;

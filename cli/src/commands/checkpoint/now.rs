@@ -45,7 +45,7 @@ async fn keep(run: &str, view: &RunAddress) -> Outcome<String> {
         let status = match seen.or_fail(Exit::Network, "the run can no longer be seen")? {
             Seen::Status(status) => status,
             Seen::Stopped(Stop::Completed) => return Err(failed(format!("the run {run} is complete"))),
-            Seen::Stopped(Stop::Failed { reason }) => {
+            Seen::Stopped(Stop::Failed { reason, .. }) => {
                 return Err(failed(format!("the run {run} has failed: {reason}")));
             }
         };

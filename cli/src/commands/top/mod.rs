@@ -191,7 +191,7 @@ impl Top {
         match stop {
             Stop::Completed if matches!(self.medium, Medium::Json) => Ok(()),
             Stop::Completed => crate::ui::print(&format!("the run {name} is complete\n")),
-            Stop::Failed { reason } => {
+            Stop::Failed { reason, .. } => {
                 Err(Failure::new(Exit::Run, format!("the run {name} could not go on: {reason}")))
             }
         }
@@ -202,7 +202,7 @@ impl Top {
 fn ended(mut status: Status, stop: &Stop) -> Status {
     (status.phase, status.waiting) = match stop {
         Stop::Completed => (Phase::Done, String::new()),
-        Stop::Failed { reason } => (Phase::Failed, reason.clone()),
+        Stop::Failed { reason, .. } => (Phase::Failed, reason.clone()),
     };
     status.blocked.clear();
     status.advice.clear();

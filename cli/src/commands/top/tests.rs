@@ -239,7 +239,7 @@ fn the_end_is_told_whatever_was_seen_last() {
     (status.advice, status.blocked) = (vec!["Worker 1 is dead.".into()], vec![blocked(0, &[1], 4_000_000)]);
     let done = text(&shown(&ended(status.clone(), &Stop::Completed), 2, 80, 24));
     assert!(done.contains("done, term 1") && done.ends_with("The run is complete.\n"), "{done}");
-    let stop = Stop::Failed { reason: "worker 1 was lost".into() };
+    let stop = Stop::failed("worker 1 was lost");
     let failed = ended(status, &stop);
     let lines = shown(&failed, 2, 80, 24);
     assert_eq!(

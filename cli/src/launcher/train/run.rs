@@ -211,7 +211,9 @@ impl Run {
                 self.monitor.lose_statuses();
                 self.deadline = Some(Instant::now() + LAST_WRITE);
             }
-            Happening::Seen(RunEvent::Status(Ok(observer::Seen::Stopped(Stop::Failed { reason })))) => {
+            Happening::Seen(RunEvent::Status(Ok(observer::Seen::Stopped(Stop::Failed {
+                reason, ..
+            })))) => {
                 if let Ending::Keeping(..) = self.ending {
                     return Err(interrupted().with_details(vec![reason]));
                 }

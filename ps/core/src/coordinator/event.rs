@@ -1,5 +1,6 @@
 //! Lists everything that can happen to the coordinator, and everything it can ask for.
 
+use windlass_common::exit::FailureKind;
 use windlass_common::ids::{ClientId, MembershipVersion, ServerId, ShardId, Step, WorkerId};
 use windlass_common::records::Placed;
 use windlass_common::wire::{Body, Entry, Member, Meter, Order, Report, Stop, Task, WorkerReport};
@@ -99,6 +100,8 @@ pub enum Event {
         session: Option<SessionId>,
         /// The reason, in words.
         reason: String,
+        /// The kind of failure, if it is one that programs treat specially.
+        kind: Option<FailureKind>,
     },
     /// The process of the coordinator is to end.
     ShutDown {

@@ -14,6 +14,7 @@ mod status;
 use std::collections::{BTreeMap, BTreeSet};
 
 use windlass_common::cohort::ClientAssignment;
+use windlass_common::exit::FailureKind;
 use windlass_common::ids::{
     ClientId, Incarnation, Lineage, MembershipVersion, RunId, ServerId, ShardId, Step, WorkerId,
 };
@@ -295,11 +296,11 @@ impl Coordinator {
                 self.exited(now, session, worker, process, &how, out)
             }
             Event::Lost { session, why, silent } => self.lost(now, session, &why, silent, out),
-            Event::Abort { session, reason } => {
+            Event::Abort { session, reason, kind } => {
                 if session.is_none_or(|s| self.is_current(s)) {
                     let is_worker = session.is_some_and(|session| self.worker_at(session).is_some());
                     self.repeats |= is_worker && !self.has_ended();
-                    self.fail(reason, out);
+                    self.fail_as(reason, kind, out);
                 }
             }
             Event::ShutDown { reason } => self.shut_down(now, reason, out),
@@ -553,11 +554,15 @@ impl Coordinator {
     }
 
     fn fail(&mut self, reason: String, out: &mut Vec<Effect>) {
+        self.fail_as(reason, None, out);
+    }
+
+    fn fail_as(&mut self, reason: String, kind: Option<FailureKind>, out: &mut Vec<Effect>) {
         if self.has_ended() {
             return;
         }
         self.failure = Some(reason.clone());
-        self.end(Phase::Failed, Stop::Failed { reason }, out);
+        self.end(Phase::Failed, Stop::Failed { reason, kind }, out);
     }
 
     fn end(&mut self, phase: Phase, stop: Stop, out: &mut Vec<Effect>) {
