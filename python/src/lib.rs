@@ -49,7 +49,8 @@ struct Pace {
 
 impl Pace {
     fn of(client: &BlockingClient) -> Self {
-        let emulation = Emulation::new(client.plan(), client.worker(), Step(0));
+        let emulation =
+            Emulation::new(client.plan(), client.worker(), Step(0)).reporting_to(client.timeline());
         Self { begun: emulation.begin(), emulation, is_by_push: client.plan().training.interval.is_none() }
     }
 
@@ -59,8 +60,7 @@ impl Pace {
 
     fn end(&mut self) {
         let begun = self.begin();
-        // A step that has taken longer stays as it is: libraries compile and load in their first ones.
-        let _ = self.emulation.end(begun);
+        self.emulation.finish(begun);
         self.begin();
     }
 }

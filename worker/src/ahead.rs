@@ -2,10 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use windlass_common::exit::Exit;
 use windlass_common::ids::Step;
 use windlass_common::wire::WorkerReport;
-use windlass_process::{Failure, OrExit};
+use windlass_process::Failure;
 
 use crate::client::{BlockingClient, Gradient, Next};
 use crate::emulation::Emulation;
@@ -33,7 +32,7 @@ pub(crate) fn steps(
     let incoming = client.ahead().map_err(failure)?.incoming;
     let mut next = client.pull(&mut buffers[incoming]).map_err(failure)?;
     let first = if let Next::Step(step) = next { step } else { Step(0) };
-    let mut emulation = Emulation::new(client.plan(), client.worker(), first);
+    let mut emulation = Emulation::new(client.plan(), client.worker(), first).reporting_to(client.timeline());
     let mut computed: Option<Computed> = None;
     let mut thrown_away = 0_u64;
     let began = Instant::now();
@@ -43,7 +42,7 @@ pub(crate) fn steps(
             let (batch, examples) = batches.of(step, client.assigned())?;
             let mut gradient = client.gradient();
             let loss = model.gradient(values, batch, &mut gradient);
-            emulation.end(begun).or_exit(Exit::Run)?;
+            emulation.finish(begun);
             Ok::<_, Failure>(Computed { gradient, loss, examples })
         };
         let ahead = client.ahead().map_err(failure)?;

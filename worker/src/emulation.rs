@@ -1,16 +1,20 @@
 //! Makes steps last as long as the plan says, so that a comparison of modes does not depend on the system's
 //! scheduler.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use windlass_common::ids::{Step, WorkerId};
 use windlass_common::plan::{Heterogeneity, Plan};
+use windlass_common::records::Overruns;
 
-/// A step took longer to compute than its emulated time and than the mean of such times.
+use crate::client::Timeline;
+
+/// The error type of [`Emulation::end`], which custom workers may name. It is never returned: a step that
+/// overruns its time is counted instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "step {step} was to take {planned:?} and took {found:?} to compute, longer than the mean of {mean:?}; give --step-time \
-     a longer time, or compute on fewer workers at once"
+    "step {step} took {found:?} to compute, longer than its emulated {planned:?} and the mean of {mean:?}"
 )]
 pub struct StepTimeError {
     /// The step, counted over all of this worker's steps.
@@ -35,6 +39,9 @@ pub struct Emulation {
     overdue: Duration,
     /// Time spent in steps, including the sleep that makes them last.
     computing: Duration,
+    overruns: Overruns,
+    /// Reports the overruns to the coordinator.
+    timeline: Option<Arc<Timeline>>,
 }
 
 /// A step that has begun.
@@ -89,8 +96,7 @@ impl Emulation {
             worker,
             workers: plan.cluster.workers,
             step: first.0,
-            overdue: Duration::ZERO,
-            computing: Duration::ZERO,
+            ..Self::none()
         }
     }
 
@@ -104,7 +110,15 @@ impl Emulation {
             step: 0,
             overdue: Duration::ZERO,
             computing: Duration::ZERO,
+            overruns: Overruns::default(),
+            timeline: None,
         }
+    }
+
+    /// Reports overruns through the timeline of a client, so that they appear in the summary of the run.
+    #[must_use]
+    pub fn reporting_to(self, timeline: &Arc<Timeline>) -> Self {
+        Self { timeline: Some(Arc::clone(timeline)), ..self }
     }
 
     /// Begins a step.
@@ -125,26 +139,47 @@ impl Emulation {
     /// computation. The excess of such a step is taken from the sleep of later ones, so that the sum of the
     /// times is as drawn.
     ///
-    /// # Errors
-    /// If the computation took longer than the time drawn and than the mean of such times.
-    pub fn end(&mut self, begun: Begun) -> Result<Duration, StepTimeError> {
-        let step = self.step;
+    /// A step that computes for longer than both its drawn time and the mean is an overrun. Later steps do not
+    /// make up for it, because that would turn a slow emulated worker into a fast one for a while.
+    pub fn finish(&mut self, begun: Begun) -> Duration {
         self.step += 1;
         if let Some((planned, mean)) = begun.planned {
-            let took = begun.computed();
-            let found = took.saturating_sub(begun.slept);
-            if found > planned.max(mean) {
-                return Err(StepTimeError { step, planned, mean, found });
-            }
-            self.overdue += found.saturating_sub(planned);
-            let rest = planned.saturating_sub(took);
-            let caught_up = rest.min(self.overdue);
-            self.overdue -= caught_up;
-            std::thread::sleep(rest - caught_up);
+            let counted = self.wait_out(&begun, planned, mean);
+            self.overruns += counted;
+            self.timeline.iter().for_each(|timeline| timeline.add_overruns(counted));
         }
         let computed = begun.computed();
         self.computing += computed;
-        Ok(computed)
+        computed
+    }
+
+    /// The same as [`finish`](Self::finish).
+    ///
+    /// # Errors
+    /// Never.
+    #[deprecated(note = "use `finish`, since an overrun is counted and is not an error")]
+    pub fn end(&mut self, begun: Begun) -> Result<Duration, StepTimeError> {
+        Ok(self.finish(begun))
+    }
+
+    /// Sleeps for the rest of a step, and counts that step.
+    fn wait_out(&mut self, begun: &Begun, planned: Duration, mean: Duration) -> Overruns {
+        let took = begun.computed();
+        let found = took.saturating_sub(begun.slept);
+        let is_overrun = found > planned.max(mean);
+        let deferred = if is_overrun { Duration::ZERO } else { found.saturating_sub(planned) };
+        let rest = planned.saturating_sub(took);
+        let caught_up = rest.min(self.overdue);
+        self.overdue = self.overdue + deferred - caught_up;
+        std::thread::sleep(rest - caught_up);
+        let lost = begun.computed().saturating_sub(planned + deferred - caught_up);
+        let us = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+        Overruns { steps: 1, overruns: is_overrun.into(), emulated_us: us(planned), lost_us: us(lost) }
+    }
+
+    /// How closely the steps so far have kept to their emulated times.
+    pub fn overruns(&self) -> Overruns {
+        self.overruns
     }
 
     /// Time spent in steps so far.
@@ -164,17 +199,32 @@ mod tests {
     }
 
     #[test]
-    fn a_step_lasts_as_long_as_it_should_or_is_an_error() {
+    fn a_step_lasts_as_long_as_it_should() {
         let step_time = Some("const:5ms".parse().unwrap());
         let heterogeneity = Heterogeneity { step_time, slow_workers: 1, ..Heterogeneity::default() };
         let mut emulation = Emulation { heterogeneity, worker: WorkerId(1), workers: 2, ..Emulation::none() };
         let begun = emulation.begin();
-        emulation.end(begun).unwrap();
-        assert!(emulation.computing() >= Duration::from_millis(20), "the last worker is 4 times slower");
-        let begun = earlier(&emulation, Duration::from_secs(1));
-        let error = emulation.end(begun).unwrap_err();
-        assert_eq!((error.step, error.planned), (1, Duration::from_millis(20)));
-        assert!(error.to_string().contains("--step-time"));
+        assert!(emulation.finish(begun) >= Duration::from_millis(20), "the last worker is 4 times slower");
+        assert_eq!((emulation.overruns().steps, emulation.overruns().emulated_us), (1, 20_000));
+    }
+
+    #[test]
+    fn an_overrun_is_counted_and_does_not_shorten_later_steps() {
+        let step_time = Some("const:20ms".parse().unwrap());
+        let heterogeneity = Heterogeneity { step_time, ..Heterogeneity::default() };
+        let mut emulation = Emulation { heterogeneity, ..Emulation::none() };
+        let took = emulation.finish(earlier(&emulation, Duration::from_secs(1)));
+        let Overruns { steps, overruns, emulated_us, lost_us } = emulation.overruns();
+        assert_eq!((steps, overruns, emulated_us), (1, 1, 20_000));
+        assert!((980_000..=took.as_micros() - 20_000).contains(&lost_us.into()), "{lost_us} us of {took:?}");
+        assert!(emulation.finish(emulation.begin()) >= Duration::from_millis(20));
+    }
+
+    #[test]
+    fn steps_are_not_counted_without_a_step_time() {
+        let mut emulation = Emulation::none();
+        emulation.finish(earlier(&emulation, Duration::from_secs(1)));
+        assert_eq!(emulation.overruns(), Overruns::default());
     }
 
     #[test]
@@ -187,12 +237,14 @@ mod tests {
         for _ in 0..200 {
             // Each step computes for half a millisecond. One draw in five is shorter.
             let begun = earlier(&emulation, Duration::from_micros(500));
-            emulation.end(begun).unwrap();
+            emulation.finish(begun);
         }
         let found = emulation.computing() + emulation.overdue;
         assert!(found >= Duration::from_micros(drawn), "{found:?} of {drawn} us");
         assert!(emulation.overdue < Duration::from_millis(5), "{:?}", emulation.overdue);
+        assert_eq!(emulation.overruns().emulated_us, drawn);
     }
+
     #[test]
     fn a_share_of_a_step_lasts_as_large_a_share_of_its_time_beside_what_is_no_computation() {
         let step_time = Some("const:40ms".parse().unwrap());
@@ -209,12 +261,13 @@ mod tests {
         begun.reach(1.0);
         begun.slept += Duration::from_millis(50);
         begun.at -= Duration::from_millis(50);
-        emulation.end(begun).unwrap();
+        emulation.finish(begun);
         assert_eq!(emulation.overdue, Duration::ZERO);
+        assert!(emulation.overruns().lost_us >= 50_000, "but it is lost time");
         let (mut emulation, begun) = (Emulation { heterogeneity, ..Emulation::none() }, emulation.begin());
         let late = Begun { at: Instant::now() - Duration::from_millis(25), aside: Duration::ZERO, ..begun };
         assert_eq!(late.rest(0.5), Duration::ZERO, "what is late already does not sleep");
-        let took = emulation.end(late).unwrap();
+        let took = emulation.finish(late);
         assert!(took >= Duration::from_millis(40) && took == emulation.computing(), "{took:?}");
         // A step that is not ended does not count.
         emulation.begin().reach(0.1);

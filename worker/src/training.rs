@@ -129,7 +129,7 @@ fn steps(
     let mut next = client.pull(&mut values).map_err(failure)?;
     let mut coming = None;
     let first = if let Next::Step(step) = next { step } else { Step(0) };
-    let mut emulation = Emulation::new(&plan, client.worker(), first);
+    let mut emulation = Emulation::new(&plan, client.worker(), first).reporting_to(client.timeline());
     let began = Instant::now();
     while let Next::Step(step) = next {
         let begun = emulation.begin();
@@ -141,7 +141,7 @@ fn steps(
             continue;
         };
         let (begun, computed) = passing.done();
-        overlap.computed(emulation.end(begun).or_exit(Exit::Run)?);
+        overlap.computed(emulation.finish(begun));
         check_loss(loss, step)?;
         report.steps += 1;
         report.work += u64::from(examples);

@@ -15,6 +15,7 @@ use crate::ids::{
     ClientId, Examples, Incarnation, Lineage, MembershipVersion, RunId, Sequence, ServerId, ShardId, Step,
     Version, WorkerId,
 };
+use crate::records::Overruns;
 
 /// The header of a frame: a message, with the run and the worker that it belongs to. A payload follows if the
 /// message announces one.
@@ -60,8 +61,15 @@ pub enum Body {
     DataMoments(Moments),
     /// A worker is alive, is at this step, has made so many by itself between pushes, and has exchanged this many
     /// bytes with all servers. Sent four times in each lease, at least every 2 s, and in answer to
-    /// [`Body::Sample`].
-    Heartbeat { step: Step, local_steps: u64, bytes_up: u64, bytes_down: u64, profile: Box<Profile> },
+    /// [`Body::Sample`]. `overruns` covers the emulated steps since the previous heartbeat.
+    Heartbeat {
+        step: Step,
+        local_steps: u64,
+        bytes_up: u64,
+        bytes_down: u64,
+        profile: Box<Profile>,
+        overruns: Overruns,
+    },
     /// What the script of a worker measures: numbers by name. Later ones replace those of the same name.
     Metrics { metrics: Vec<(String, f64)> },
     /// A worker has done its part. It makes no further push, asks the shards for the result, and leaves when it

@@ -88,8 +88,14 @@ impl Reader {
             (Body::JoinWorker { process }, Role::Worker(worker)) => {
                 Event::WorkerJoined { session, worker, process }
             }
-            (Body::Heartbeat { step, local_steps, bytes_up, bytes_down, profile }, Role::Worker(_)) => {
+            (
+                Body::Heartbeat { step, local_steps, bytes_up, bytes_down, profile, overruns },
+                Role::Worker(_),
+            ) => {
                 self.profiles(vec![*profile]).await?;
+                if !overruns.is_empty() {
+                    tell(&self.control.inputs, Input::Overruns(overruns)).await;
+                }
                 Event::Heartbeat { session, step, local_steps, bytes_up, bytes_down }
             }
             (Body::Metrics { metrics }, Role::Worker(_)) => {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use crossbeam::channel::{Sender, TrySendError};
 use tokio::sync::mpsc;
 use windlass_common::ids::ShardId;
+use windlass_common::records::Overruns;
 use windlass_common::wire::{Begins, Body, Envelope, Profile, Replicas, Report, Stop};
 use windlass_ps_core::SessionId;
 use windlass_ps_core::coordinator::Event;
@@ -35,6 +36,8 @@ pub(crate) enum Input {
     WantsProfiles(SessionId),
     /// What a worker or another server has measured.
     Profiles(Vec<Profile>),
+    /// The emulated steps of a worker since its previous heartbeat.
+    Overruns(Overruns),
     /// A shard's part of the result, slice by slice in order.
     Result { shard: ShardId, report: Report, values: Vec<f32> },
     /// A shard of this process.

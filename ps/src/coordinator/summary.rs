@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use windlass_common::ids::{ClientId, RunId, ShardId, WorkerId};
 use windlass_common::plan::{Mode, Plan};
-use windlass_common::records::{COMPLETED, ClientTally, Event, EventLine, RoundRecord, Summary, TimeShares};
+use windlass_common::records::{
+    COMPLETED, ClientTally, Event, EventLine, LauncherSummary, Overruns, RoundRecord, Summary, TimeShares,
+};
 use windlass_common::wire::{Status, Stop, WorkerReport};
 
 /// The counts of a run. Pushes, steps and examples are those of shard 0; staleness is counted over all
@@ -39,6 +41,9 @@ pub(crate) struct Tally {
     /// the round is opened again.
     #[serde(default, skip_serializing_if = "Open::is_none")]
     open: Open,
+    /// The emulated steps that workers have reported. The log does not have them, so a recount omits them.
+    #[serde(default, skip_serializing_if = "Overruns::is_empty")]
+    step_time: Overruns,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -166,6 +171,10 @@ impl Tally {
         self.partial += pushes;
     }
 
+    pub(crate) fn add_overruns(&mut self, overruns: Overruns) {
+        self.step_time += overruns;
+    }
+
     pub(crate) fn summary(
         &self,
         plan: &Plan,
@@ -234,7 +243,8 @@ impl Tally {
             staleness_p95: self.staleness_p95(),
             idle_share: workers.iter().map(|(_, r)| idle(r)).collect(),
             time_shares: time_shares(workers, plan.cluster.shards(), status.meter.shards_us),
-            ..Summary::default()
+            step_time: self.step_time,
+            launcher: LauncherSummary::default(),
         }
     }
 

@@ -209,6 +209,7 @@ impl Thread {
                 self.next_alive = Instant::now();
             }
             Input::Profiles(profiles) => self.take_profiles(profiles),
+            Input::Overruns(overruns) => self.tally.add_overruns(overruns),
             Input::Event(event) => {
                 if let Event::Report { shard, report: Report::Records(records) } = &event {
                     self.note(*shard, records);

@@ -60,6 +60,7 @@ impl Heartbeat {
             meters.fold((0, 0), |(up, down), meter| (up + meter.wire_sent, down + meter.wire_received));
         let (local_steps, profile) =
             (self.local_steps.load(Ordering::Relaxed), self.timeline.profile().into());
-        Body::Heartbeat { step, local_steps, bytes_up, bytes_down, profile }
+        let overruns = self.timeline.take_overruns();
+        Body::Heartbeat { step, local_steps, bytes_up, bytes_down, profile, overruns }
     }
 }

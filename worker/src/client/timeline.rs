@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use windlass_common::ids::{ClientId, Step, WorkerId};
 use windlass_common::recorder::Recorder;
+use windlass_common::records::Overruns;
 use windlass_common::wire::{Activity, Profile, Source, Span};
 use windlass_process::unix_us;
 
@@ -25,6 +26,8 @@ struct Inner {
     /// Time since then that the computing thread has encoded.
     encoding: Duration,
     thread: Thread,
+    /// The emulated steps since the last heartbeat.
+    overruns: Overruns,
 }
 
 /// What the computing thread is doing.
@@ -49,8 +52,16 @@ pub(super) struct Exchanged {
 impl Timeline {
     pub(super) fn new(worker: WorkerId, has_rounds: bool) -> Self {
         let recorder = Recorder::new(Source::Worker(worker), has_rounds);
-        let (step, cursor, encoding) = Default::default();
-        Self(Mutex::new(Inner { recorder, worker, step, cursor, encoding, thread: Thread::Computes }))
+        let (step, cursor, encoding, overruns) = Default::default();
+        Self(Mutex::new(Inner {
+            recorder,
+            worker,
+            step,
+            cursor,
+            encoding,
+            thread: Thread::Computes,
+            overruns,
+        }))
     }
 
     /// Notes that the next exchange goes on behind the computation.
@@ -106,6 +117,16 @@ impl Timeline {
             Thread::Computes | Thread::ComputesAhead => inner.span(cursor, now, Activity::Compute, None),
         });
         inner.recorder.sample(open);
+    }
+
+    /// Counts emulated steps.
+    pub(crate) fn add_overruns(&self, overruns: Overruns) {
+        self.0.lock().overruns += overruns;
+    }
+
+    /// The emulated steps since the last call.
+    pub(super) fn take_overruns(&self) -> Overruns {
+        std::mem::take(&mut self.0.lock().overruns)
     }
 
     /// The profile to report now.

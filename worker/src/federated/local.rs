@@ -42,7 +42,7 @@ impl LocalTraining {
     /// ```
     ///
     /// # Errors
-    /// If a step takes longer than its emulated time.
+    /// Never; custom workers depend on this signature.
     #[allow(clippy::too_many_arguments, reason = "each is one thing that the result depends on")]
     pub fn train(
         &mut self,
@@ -89,7 +89,7 @@ impl LocalTraining {
                 done.steps += 1;
                 done.work += indices.len() as u64;
                 loss_sum += f64::from(loss) * indices.len() as f64;
-                emulation.end(step)?;
+                emulation.finish(step);
             }
             if done.steps == limit {
                 break;

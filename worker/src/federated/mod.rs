@@ -49,7 +49,7 @@ pub(crate) fn train(
 ) -> Result<WorkerReport, Failure> {
     let plan = client.plan().clone();
     let values = client.values();
-    let emulation = Emulation::new(&plan, client.worker(), Step(0));
+    let emulation = Emulation::new(&plan, client.worker(), Step(0)).reporting_to(client.timeline());
     let mut trainer = Trainer {
         seed: plan.seed,
         dropout: plan.heterogeneity.dropout,
