@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::duration;
 use crate::text::written_as_text;
 
 /// Most checkpoints that a plan keeps.
@@ -52,7 +53,7 @@ impl Default for Checkpoints {
     }
 }
 
-/// How often something is done. As a text it is `never`, `30s` or `500steps`.
+/// How often something is done. As a text it is `never`, `500steps` or a duration such as `30s`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Every {
     /// Only on request.
@@ -77,7 +78,8 @@ impl fmt::Display for Every {
 /// Why a text does not say how often something is done.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{found:?} does not say how often: never, a number of seconds as 30s (1s to 604800s), or of steps as 500steps are possible"
+    "invalid interval `{found}`; hint: use `never`, a number of steps such as `500steps`, or a whole number of \
+     seconds from `1s` to `168h`, such as `30s` or `10min`"
 )]
 pub struct EveryError {
     found: String,
@@ -91,15 +93,16 @@ impl FromStr for Every {
         if text == "never" {
             return Ok(Self::Never);
         }
-        let number = |digits: &str, most: u64| {
-            let number: u64 = digits.parse().map_err(|_| error())?;
-            if (1..=most).contains(&number) { Ok(number) } else { Err(error()) }
+        let every = match text.strip_suffix("steps") {
+            Some(digits) => {
+                digits.parse().ok().filter(|n| (1..=i64::MAX as u64).contains(n)).map(Self::Steps)
+            }
+            None => duration::parse(text)
+                .ok()
+                .filter(|time| time.subsec_nanos() == 0 && time.as_secs() <= EVERY_SECONDS_MAX)
+                .map(|time| Self::Seconds(time.as_secs())),
         };
-        if let Some(digits) = text.strip_suffix("steps") {
-            return number(digits, i64::MAX as u64).map(Self::Steps);
-        }
-        let digits = text.strip_suffix('s').ok_or_else(error)?;
-        number(digits, EVERY_SECONDS_MAX).map(Self::Seconds)
+        every.ok_or_else(error)
     }
 }
 
@@ -115,6 +118,9 @@ mod tests {
             [("never", Every::Never), ("30s", Every::Seconds(30)), ("500steps", Every::Steps(500))]
         {
             assert_eq!((text.parse(), every.to_string()), (Ok(every), text.to_owned()));
+        }
+        for (text, stored) in [("10min", "600s"), ("1.5h", "5400s"), ("2000ms", "2s"), ("168h", "604800s")] {
+            assert_eq!(text.parse::<Every>().unwrap().to_string(), stored);
         }
         for wrong in ["", "30", "s", "0s", "0steps", "-1s", "1.5s", "700000s", "5 steps", "steps"] {
             assert!(wrong.parse::<Every>().is_err(), "{wrong:?}");

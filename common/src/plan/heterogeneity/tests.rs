@@ -81,6 +81,9 @@ fn flags_are_read_and_written() {
     for text in ["const:20ms", "exp:1500us", "exp:2s", "lognormal:20ms:0.5", "lognormal:1us:0.0"] {
         assert_eq!(text.parse::<StepTime>().unwrap().to_string(), text);
     }
+    for (text, stored) in [("const:1.5ms", "const:1500us"), ("exp:2min", "exp:120s")] {
+        assert_eq!(text.parse::<StepTime>().unwrap().to_string(), stored);
+    }
     for text in ["permanent", "rotate:5"] {
         assert_eq!(text.parse::<SlowPattern>().unwrap().to_string(), text);
     }
@@ -97,10 +100,9 @@ fn what_cannot_be_meant_gets_a_sentence() {
     for text in ["", "20ms", "const", "const:20ms:1", "lognormal:20ms", "uniform:20ms"] {
         assert!(time(text).contains("write const:20ms, exp:20ms or lognormal:20ms:0.5"), "{text}");
     }
-    for text in ["const:20", "const:1.5ms", "exp:-1ms", "exp:ms", "exp:20h", "const:99999999999999999s"] {
-        assert!(time(text).contains("write a whole number of us, ms or s"), "{text}");
+    for text in ["const:20", "const:1.5us", "exp:-1ms", "exp:0ms", "exp:ms", "const:99999999999999999s"] {
+        assert!(time(text).starts_with("invalid duration"), "{text}");
     }
-    assert!(time("exp:0ms").contains("1us to 600s"));
     assert!(time("exp:601s").contains("1us to 600s"));
     for text in ["lognormal:20ms:-1", "lognormal:20ms:4", "lognormal:20ms:nan"] {
         assert!(time(text).contains("from 0 to 3"), "{text}");

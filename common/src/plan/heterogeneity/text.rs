@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::{LinkRate, SlowPattern, StepTime};
+use crate::duration;
 use crate::text::written_as_text;
 
 impl FromStr for StepTime {
@@ -94,8 +95,11 @@ impl FromStr for Time {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is not a time; write a whole number of us, ms or s, such as 20ms");
-        with_unit(text, &MICROSECONDS).map(Self).ok_or_else(wrong)
+        let time = duration::parse(text.trim()).map_err(|error| error.to_string())?;
+        match u64::try_from(time.as_micros()) {
+            Ok(us) if time.subsec_nanos().is_multiple_of(1_000) => Ok(Self(us)),
+            _ => Err(format!("invalid duration `{text}`; hint: use a whole number of microseconds")),
+        }
     }
 }
 
@@ -107,7 +111,7 @@ impl fmt::Display for Time {
     }
 }
 
-/// A whole number with its unit. The first unit that the text ends with is taken, so `bit` and `s` come last.
+/// A whole number with its unit. The first unit that the text ends with is taken, so `bit` comes last.
 fn with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     let found = units.iter().find_map(|(unit, size)| Some((text.trim().strip_suffix(unit)?, size)));
     let (number, size) = found?;
