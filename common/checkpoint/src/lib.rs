@@ -14,6 +14,7 @@ compile_error!(
 );
 
 mod checkpoint;
+mod directory;
 mod error;
 mod export;
 mod history;
@@ -26,6 +27,7 @@ mod shard_file;
 mod store;
 
 pub use checkpoint::{Checkpoint, Cut, Kind, Request};
+pub use directory::{create_directory, sync_parent};
 pub use error::{Damage, StoreError};
 pub use export::{ExportError, NAMES, Tensor, export, metadata};
 pub use history::{Contents, Listed, Pruner, Skipped, Summary, list, newest, prune};

@@ -5,6 +5,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
+use crate::directory::{create_directory, parent_of, sync_directory};
 use crate::error::StoreError;
 use crate::name;
 use crate::store::Store;
@@ -29,10 +30,10 @@ impl LocalStore {
 
     fn write(&self, folder: &str, file: &str, parts: &[&[u8]]) -> io::Result<()> {
         let folder = self.0.join(folder);
-        make_durable(&folder)?;
+        create_directory(&folder)?;
         write_file(&folder.join(file), parts)?;
         // The folder may have been made by a process that died before it synced the folder above.
-        synchronise(&self.0)
+        sync_directory(&self.0)
     }
 
     /// The folders of the store, with their names.
@@ -65,7 +66,7 @@ impl LocalStore {
         if !present(fs::remove_file(path.join(file)))? {
             return Ok(());
         }
-        synchronise(&path)?;
+        sync_directory(&path)?;
         remove_if_empty(&path)
     }
 
@@ -84,9 +85,9 @@ impl LocalStore {
         Ok(())
     }
 
-    /// Writes a file and removes it. Nothing waits for the disk, since nothing has to last.
+    /// Writes a file and removes it. Only the folder has to last, since checkpoints will be written to it.
     fn write_nothing(&self) -> io::Result<()> {
-        fs::create_dir_all(&self.0)?;
+        create_directory(&self.0)?;
         let file = claim(&self.0, OsStr::new("try-out"))?;
         let written = fs::write(&file, "x");
         fs::remove_file(file)?;
@@ -150,7 +151,7 @@ pub fn write_file(path: &Path, parts: &[&[u8]]) -> io::Result<()> {
 /// Writes a file whole or not at all. `write` fills a temporary file, which takes the place of the old one
 /// when it is durable.
 pub(crate) fn write_whole(path: &Path, write: impl FnOnce(&Path) -> io::Result<File>) -> io::Result<()> {
-    let folder = folder_of(path);
+    let folder = parent_of(path);
     let file =
         path.file_name().ok_or_else(|| io::Error::new(ErrorKind::InvalidInput, "it has no file name"))?;
     let temporary = claim(folder, file)?;
@@ -161,7 +162,7 @@ pub(crate) fn write_whole(path: &Path, write: impl FnOnce(&Path) -> io::Result<F
         let _ = fs::remove_file(&temporary);
     }
     written?;
-    synchronise(folder)
+    sync_directory(folder)
 }
 
 /// Makes a temporary file that no other writer uses, not even one that writes the same file.
@@ -176,36 +177,6 @@ fn claim(folder: &Path, file: &OsStr) -> io::Result<PathBuf> {
         }
     }
     unreachable!("there are more numbers than files")
-}
-
-/// Makes a folder and those above it, so that they survive a crash.
-fn make_durable(folder: &Path) -> io::Result<()> {
-    if folder.is_dir() {
-        return Ok(());
-    }
-    let above = folder_of(folder);
-    make_durable(above)?;
-    match fs::create_dir(folder) {
-        Err(error) if error.kind() == ErrorKind::AlreadyExists && folder.is_dir() => Ok(()),
-        Err(error) => Err(error),
-        Ok(()) => synchronise(above),
-    }
-}
-
-fn folder_of(path: &Path) -> &Path {
-    match path.parent() {
-        Some(above) if above != Path::new("") => above,
-        Some(_) => Path::new("."),
-        None => path,
-    }
-}
-
-fn synchronise(folder: &Path) -> io::Result<()> {
-    match File::open(folder)?.sync_all() {
-        // Some network file systems cannot sync a folder.
-        Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => Ok(()),
-        result => result,
-    }
 }
 
 /// The names in a folder that are valid UTF-8, as all of ours are. A folder that does not exist has none.

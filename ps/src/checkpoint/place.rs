@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
-use windlass_checkpoint::{list, open, write_file};
+use windlass_checkpoint::{create_directory, list, open, sync_parent, write_file};
 
 use crate::coordinator::has_begun;
 use crate::run::directory::CHECKPOINTS;
@@ -93,12 +93,15 @@ fn own_folder(place: &str, name: &str) -> anyhow::Result<String> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
         return Ok(format!("{place}/{name}-{now}"));
     }
-    fs::create_dir_all(place)?;
+    create_directory(Path::new(place))?;
     for number in 1_u64.. {
         let folder = if number == 1 { format!("{place}/{name}") } else { format!("{place}/{name}-{number}") };
         match fs::create_dir(&folder) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-            made => return Ok(made.map(|()| folder)?),
+            created => {
+                created.and_then(|()| sync_parent(Path::new(&folder)))?;
+                return Ok(folder);
+            }
         }
     }
     unreachable!("there are more numbers than folders")

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use windlass_checkpoint::sync_parent;
 use windlass_common::ids::{Lineage, MembershipVersion, RunId};
 use windlass_common::records::{Decision, Placed};
 use windlass_common::wire::Member;
@@ -48,10 +49,10 @@ impl Decisions {
     pub(crate) fn open(directory: &Path) -> io::Result<(Self, Decided)> {
         let path = directory.join(DECISIONS_FILE);
         let is_new = !path.exists();
-        let mut file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
+        let mut file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path)?;
         lock(&file)?;
         if is_new {
-            File::open(directory)?.sync_all()?;
+            sync_parent(&path)?;
         }
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;

@@ -6,6 +6,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
+use windlass_checkpoint::sync_parent;
 use windlass_common::plan::LogKeeps;
 use windlass_common::records::EventLine;
 
@@ -60,6 +61,7 @@ impl EventLog {
             true => open_whole(&path)?,
             false => File::create(&path)?,
         };
+        sync_parent(&path)?;
         let (pushes, pushes_max) = match keeps {
             LogKeeps::All => (0, u64::MAX),
             LogKeeps::Newest => (shorten::pushes(&path)?, shorten::most(PUSHES_KEPT)),
@@ -138,6 +140,10 @@ impl EventLog {
 
     /// Goes on with the shortened log if it is ready, or once it is if this is the `last` chance.
     pub(crate) fn take_shortened(&mut self, last: bool) {
+        self.take_shortened_with(last, sync_parent);
+    }
+
+    fn take_shortened_with(&mut self, last: bool, sync_name: impl FnOnce(&Path) -> io::Result<()>) {
         let Some(shortening) = self.shortening.take_if(|shortening| last || shortening.is_ready()) else {
             return;
         };
@@ -146,6 +152,9 @@ impl EventLog {
                 self.file = buffered(file);
                 self.pushes = self.pushes.saturating_sub(gone);
                 self.pushes_max = shorten::most(self.pushes_kept);
+                // Until the rename is durable, a power failure brings back the old file without later lines.
+                let synced = sync_name(&self.path);
+                self.check(synced);
             }
             Err(error) => self.stay_long(&error),
         }

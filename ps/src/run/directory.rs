@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use windlass_checkpoint::{Tensor, write_file};
+use windlass_checkpoint::{Tensor, create_directory, write_file};
 use windlass_common::ids::ShardId;
 use windlass_common::plan::Plan;
 use windlass_common::records::Summary;
@@ -45,7 +45,7 @@ impl RunDirectory {
             "{} holds a finished run; name another directory with --run-dir",
             path.display()
         );
-        fs::create_dir_all(path).with_context(|| format!("could not make {}", path.display()))?;
+        create_directory(path).with_context(|| format!("could not make {}", path.display()))?;
         let directory = Self(path.to_owned());
         directory.write(PLAN_FILE, plan.to_text().as_bytes())?;
         Ok(directory)

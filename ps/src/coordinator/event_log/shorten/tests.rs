@@ -94,3 +94,20 @@ fn a_log_that_cannot_be_shortened_stays_as_it_is() {
     log.flush();
     assert_eq!(moments(&path).0.len(), 10);
 }
+
+#[test]
+fn the_shortened_log_is_synced_to_its_directory_and_a_failure_to_do_so_is_reported() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("events.jsonl");
+    let mut log = EventLog::on(path.clone(), File::create(&path).unwrap());
+    log.pushes_kept = 1_000;
+    (1..=10).for_each(|number| log.write(&push(number)));
+    log.shorten();
+    log.take_shortened_with(true, |synced| {
+        assert!(synced == path && moments(&path).0.len() < 10, "the sync follows the rename");
+        Err(io::ErrorKind::StorageFull.into())
+    });
+    log.write(&push(11));
+    assert!(!log.sync(), "shards must not forget records that may not be durable");
+    assert_eq!(moments(&path).0.last(), Some(&11), "later lines go to the new file");
+}
