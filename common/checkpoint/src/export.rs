@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::HashMap;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
@@ -70,8 +70,14 @@ pub fn export<'a>(
         .map(|(&(variable, shape, _), values)| (variable, Tensor::new(shape.iter().copied(), values)))
         .collect();
     write_whole(path, |temporary| {
+        // The library replaces our file, which follows the umask, by one that only its owner can read.
+        let permissions = fs::metadata(temporary)?.permissions();
         safetensors::serialize_to_file(views, metadata(schema), temporary).map_err(io::Error::other)?;
-        File::open(temporary)
+        let file = File::open(temporary)?;
+        if file.metadata()?.permissions() != permissions {
+            file.set_permissions(permissions)?;
+        }
+        Ok(file)
     })
     .map_err(|source| ExportError::Write { path: path.display().to_string(), source })
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::sync::Arc;
 
-use windlass_checkpoint::{Checkpoint, Damage, ExportError, Kind, Store, export, shard_file};
+use windlass_checkpoint::{Checkpoint, Damage, ExportError, Kind, Store, export, shard_file, write_file};
 use windlass_common::plan::Schema;
 
 use crate::faults::FaultyStore;
@@ -39,6 +39,19 @@ fn the_file_is_that_of_a_result() {
     // As the servers write a result.
     assert_eq!(bytes, safetensors::serialize(model.tensors(), None).unwrap());
     assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "a temporary file is left");
+}
+
+#[test]
+fn files_get_the_permissions_that_the_umask_allows() {
+    let (_, checkpoint) = opened();
+    let folder = tempfile::tempdir().unwrap();
+    let [plain, exported, written] = ["plain", "exported", "written"].map(|name| folder.path().join(name));
+    fs::write(&plain, "").unwrap();
+    export(&checkpoint, SHAPES, &Schema::default(), &exported).unwrap();
+    write_file(&written, &[b"x"]).unwrap();
+    let permissions = |path| fs::metadata(path).unwrap().permissions();
+    assert_eq!(permissions(&exported), permissions(&plain));
+    assert_eq!(permissions(&written), permissions(&plain));
 }
 
 #[test]
