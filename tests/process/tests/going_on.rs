@@ -95,7 +95,7 @@ fn the_advice_after_a_divergence_does_not_end_in_the_same_one() {
     let folder = folder();
     let path = folder.path();
     let ended = windlass(path, &format!("{FLAGS} --rate 100000 --passes 20 --run-dir run"));
-    let ended = ended.failed(5, &["the training diverged"]);
+    let ended = ended.failed(5, &["training diverged"]);
     let command =
         ended.stderr.lines().find_map(|line| line.trim().strip_prefix("to go on with it:")).unwrap();
     let programs = format!("{}:/usr/bin:/bin", program("windlass").parent().unwrap().display());
