@@ -148,6 +148,7 @@ impl ObjectStore {
         let text = error.to_string();
         let (kind, why) = match error {
             Error::NotFound { .. } => (ErrorKind::NotFound, format!("there is no bucket {}", self.bucket)),
+            // This is an error code of the S3 API, which `object_store` exposes only as part of the response text.
             _ if text.contains("NoSuchBucket") => {
                 (ErrorKind::NotFound, format!("there is no bucket {}", self.bucket))
             }
