@@ -27,6 +27,21 @@ impl Copy {
     /// 1 on. Files that are as they should be are not touched, so that what depends on them is not built
     /// again.
     pub(super) fn make(&self, patches: &[PathBuf]) {
+        let mut written = self.merged(patches);
+        let root = written.entry(CHOOSES.into()).or_insert_with(|| self.original(CHOOSES).into_bytes());
+        root.extend(merge::CHOICE.as_bytes());
+        for part in COPIED {
+            self.mirror(Path::new(part), &written);
+        }
+        write_if_different(&self.work.join("Cargo.toml"), reduced(&self.original("Cargo.toml")).as_bytes());
+        write_if_different(&self.work.join("Cargo.lock"), self.original("Cargo.lock").as_bytes());
+    }
+
+    /// The files that these patches change, each with all of its patches merged into it.
+    ///
+    /// # Panics
+    /// If a patch does not apply, or changes more than the bodies of functions.
+    pub(super) fn merged(&self, patches: &[PathBuf]) -> BTreeMap<PathBuf, Vec<u8>> {
         let mut changed: BTreeMap<String, BTreeMap<usize, String>> = BTreeMap::new();
         for (number, patch) in (1..).zip(patches) {
             for (path, text) in self.patched(patch) {
@@ -38,14 +53,7 @@ impl Copy {
             let text = text.unwrap_or_else(|why| panic!("{path}: {why}"));
             (PathBuf::from(path), text.into_bytes())
         };
-        let mut written: BTreeMap<PathBuf, Vec<u8>> = changed.into_iter().map(merged).collect();
-        let root = written.entry(CHOOSES.into()).or_insert_with(|| self.original(CHOOSES).into_bytes());
-        root.extend(merge::CHOICE.as_bytes());
-        for part in COPIED {
-            self.mirror(Path::new(part), &written);
-        }
-        write_if_different(&self.work.join("Cargo.toml"), reduced(&self.original("Cargo.toml")).as_bytes());
-        write_if_different(&self.work.join("Cargo.lock"), self.original("Cargo.lock").as_bytes());
+        changed.into_iter().map(merged).collect()
     }
 
     fn original(&self, path: &str) -> String {

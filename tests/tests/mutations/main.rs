@@ -87,28 +87,52 @@ const BY_TESTS: [(&str, &str); 12] = [
     ("step-not-made-again", "scenarios"),
 ];
 
-#[test]
-fn every_broken_rule_is_noticed() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate lies in the workspace");
-    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().expect("it lies in the target folder");
-    let mut patches: Vec<PathBuf> = fs::read_dir(root.join("tests/mutations"))
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
+/// All patches, in the order of their names.
+fn patches(root: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(root.join("tests/mutations")).expect("the patches can be listed");
+    let mut patches: Vec<PathBuf> = entries
+        .map(|entry| entry.expect("the patches can be listed").path())
         .filter(|path| path.extension().is_some_and(|e| e == "patch"))
         .collect();
     patches.sort();
     assert!(patches.len() >= 10, "there are {} patches", patches.len());
-    let name = |patch: &PathBuf| patch.file_stem().unwrap().to_string_lossy().into_owned();
     for wanted in BY_THE_HUNT.into_iter().chain(BY_TESTS.map(|(name, _)| name)) {
         assert!(patches.iter().any(|patch| name(patch) == wanted), "there is no patch {wanted}");
     }
+    patches
+}
+
+fn name(patch: &Path) -> String {
+    patch.file_stem().expect("a patch has a name").to_string_lossy().into_owned()
+}
+
+/// The copy of the workspace in this subdirectory of the target directory.
+fn copy_in(directory: &str) -> Copy {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate lies in the workspace");
+    let folder = target().join(directory);
+    Copy { root: root.to_path_buf(), work: folder.join("work"), target: folder.join("target") }
+}
+
+fn target() -> &'static Path {
+    Path::new(env!("CARGO_TARGET_TMPDIR")).parent().expect("it lies in the target folder")
+}
+
+/// Builds nothing, so that the default suite notices a change that invalidates a patch.
+#[test]
+fn every_mutation_applies() {
+    let copy = copy_in("mutations-check");
+    assert!(!copy.merged(&patches(&copy.root)).is_empty());
+}
+
+#[test]
+fn every_broken_rule_is_noticed() {
+    let copy = copy_in("mutations");
+    let patches = patches(&copy.root);
     let only = env::var("WINDLASS_MUTATIONS").ok();
     let is_asked = |name: &str| only.as_ref().is_none_or(|only| only.split(',').any(|one| one == name));
     assert!(patches.iter().any(|patch| is_asked(&name(patch))), "WINDLASS_MUTATIONS names no patch");
 
-    let folder = target.join("mutations");
-    let copy = Copy { root: root.to_path_buf(), work: folder.join("work"), target: folder.join("target") };
-    copy.begin_with(&target.join("simulation"));
+    copy.begin_with(&target().join("simulation"));
     copy.make(&patches);
     let whole = Mutant { copy: &copy, name: "no rule", number: 0 };
     whole.build_hunt();
@@ -117,7 +141,9 @@ fn every_broken_rule_is_noticed() {
     assert!(failed.is_empty(), "with no rule broken these fail: {failed:?}");
 
     let (begun, mut unnoticed, mut asked) = (Instant::now(), Vec::new(), 0);
-    for (number, name) in (1..).zip(patches.iter().map(name)).filter(|(_, name)| is_asked(name)) {
+    for (number, name) in
+        (1..).zip(patches.iter().map(|patch| name(patch))).filter(|(_, name)| is_asked(name))
+    {
         let (by, noticed) = Mutant { copy: &copy, name: &name, number }.noticed();
         println!("{name}: {by}");
         asked += 1;
