@@ -95,7 +95,9 @@ impl Server {
     /// If it has ended.
     pub fn memory(&self) -> anyhow::Result<Memory> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.child.id()));
-        Memory::parse(&status.context("the server has ended")?)
+        Memory::parse(&status.context(
+            "cannot read the memory use of the server: it has exited, or this system has no /proc",
+        )?)
     }
 }
 

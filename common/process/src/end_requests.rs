@@ -1,6 +1,7 @@
 //! Receives the requests to end this process.
 
 use std::io;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -55,9 +56,33 @@ impl EndRequests {
 
 /// Whether this process was started by `nohup` or the like. To listen would undo that.
 fn ignores_hangup() -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
+    ignores_hangup_by_proc().unwrap_or_else(|| survives_hangup(&mut Command::new("/bin/sh")))
+}
+
+/// `None` on systems without /proc, such as macOS.
+fn ignores_hangup_by_proc() -> Option<bool> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
     // The lowest bit is that of signal 1, SIGHUP.
-    ignored & 1 == 1
+    Some(u64::from_str_radix(mask.trim(), 16).ok()? & 1 == 1)
+}
+
+/// Whether a shell survives sending SIGHUP to itself. A child inherits ignored signals, so this tells whether
+/// its parent ignores SIGHUP without calling `sigaction`, which is unsafe.
+fn survives_hangup(shell: &mut Command) -> bool {
+    let shell = shell.args(["-c", "kill -HUP $$"]).stdin(Stdio::null());
+    shell.output().is_ok_and(|output| output.status.success())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shell_tells_whether_hangups_are_ignored() {
+        assert!(survives_hangup(Command::new("nohup").arg("/bin/sh")));
+        if let Some(is_ignored) = ignores_hangup_by_proc() {
+            assert_eq!(survives_hangup(&mut Command::new("/bin/sh")), is_ignored);
+        }
+    }
 }

@@ -3,19 +3,25 @@
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+/// `OPEN_MAX` of macOS, which reports no hard limit but rejects an unlimited soft limit (setrlimit(2)).
+const OPEN_MAX: u64 = 10_240;
+
 /// Raises the limit of open files to the highest that this process may set itself. Most systems begin with
 /// 1,024, and `windlass train` has five files for each process that it starts. Processes that are started
 /// later inherit the limit.
 pub fn allow_open_files() {
     let limit = getrlimit(Resource::Nofile);
-    // If the system refuses, the limit stays as it is.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+    let wanted = limit.maximum.unwrap_or(OPEN_MAX);
+    if limit.current.is_some_and(|current| current < wanted) {
+        // If the system refuses, the limit stays as it is.
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), ..limit });
+    }
 }
 
 /// A hint if the error is that too many files are open.
 pub(crate) fn open_files_hint(error: &anyhow::Error) -> Option<String> {
     let is_it = |cause: &std::io::Error| Errno::from_io_error(cause) == Some(Errno::MFILE);
-    match getrlimit(Resource::Nofile).maximum {
+    match getrlimit(Resource::Nofile).current {
         Some(most) if error.chain().filter_map(|cause| cause.downcast_ref()).any(is_it) => Some(format!(
             "a process may have {most} open files here; ask an administrator to raise the limit (`nofile` in \
              /etc/security/limits.conf, `LimitNOFILE=` of a systemd unit, `--ulimit nofile=` of a container)"
@@ -34,12 +40,12 @@ mod tests {
     fn who_has_too_many_files_open_learns_what_to_do() {
         allow_open_files();
         let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-        assert_eq!(current, maximum);
+        assert!(current.unwrap() >= maximum.unwrap_or(OPEN_MAX));
         let failed = |errno: Errno| {
             let result: Result<(), std::io::Error> = Err(errno.into());
             open_files_hint(&result.context("could not start worker 200").unwrap_err())
         };
-        assert!(failed(Errno::MFILE).unwrap().contains(&format!("may have {} open files", maximum.unwrap())));
+        assert!(failed(Errno::MFILE).unwrap().contains(&format!("may have {} open files", current.unwrap())));
         assert_eq!(failed(Errno::NOENT), None);
     }
 }

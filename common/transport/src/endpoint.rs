@@ -142,9 +142,12 @@ impl Endpoint {
     /// servers with few peers. Connections that this endpoint opens from then on come from another port than
     /// its own.
     ///
-    /// An endpoint over a socket of another kind gives none.
+    /// An endpoint over a socket of another kind gives none. Nor does any system but Linux: quinn names the
+    /// destination of every datagram, which macOS and the BSDs reject on a connected socket (`EISCONN`).
     pub fn set_lanes(&self, most: usize) {
-        if let Some(peer_sockets) = &self.peer_sockets {
+        if cfg!(target_os = "linux")
+            && let Some(peer_sockets) = &self.peer_sockets
+        {
             peer_sockets.set(most);
         }
     }

@@ -11,7 +11,8 @@ pub mod rules;
 #[cfg(test)]
 mod sample;
 pub mod shard;
-#[cfg(test)]
+// It reads the CPU time of a thread from /proc.
+#[cfg(all(test, target_os = "linux"))]
 mod sizes;
 pub mod store;
 

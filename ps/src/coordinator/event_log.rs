@@ -180,7 +180,8 @@ fn buffered(file: File) -> BufWriter<File> {
     BufWriter::with_capacity(1 << 16, file)
 }
 
-#[cfg(test)]
+// Only Linux has /dev/full.
+#[cfg(all(test, target_os = "linux"))]
 mod tests {
     use windlass_common::records::Event;
 

@@ -1,4 +1,5 @@
 //! That few peers on this machine get a socket and a thread each, and everybody else what there was before.
+#![cfg(target_os = "linux")]
 
 use std::net::UdpSocket;
 use std::thread;
