@@ -62,9 +62,9 @@ process_tests() {
     else
         skip "rust: process tests on several hosts" "needs root on Linux, and iproute2"
     fi
-    for file in tests/process/tests/*.rs tests/process/tests/*/main.rs; do
+    for file in tests/{process,released}/tests/{*.rs,*/main.rs}; do
         [ -e "$file" ] || continue
-        name="${file#tests/process/tests/}"
+        name="${file#tests/*/tests/}"
         name="${name%%[./]*}"
         [[ " ${timing_binaries[*]} ${long_binaries[*]} ${privileged_binaries[*]} " == *" $name "* ]] || binaries+=("$name")
     done

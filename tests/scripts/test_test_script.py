@@ -36,8 +36,9 @@ class Clone:
         for path in [*(f"bin/{name}" for name in TOOLS), *(f"target/{name}" for name in INSTALLED)]:
             self.write(path, STAND_IN).chmod(0o755)
         self.write("tests/python/requirements.txt", "pytest\n")
-        for name in "first", "second", "memory", "hosts":
+        for name in "first/main", "memory", "hosts":
             self.write(f"tests/process/tests/{name}.rs", "")
+        self.write("tests/released/tests/second.rs", "")
 
     def write(self, name: str, text: str) -> Path:
         path = self.root / name
