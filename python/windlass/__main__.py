@@ -16,8 +16,8 @@ from torch.utils.data import DataLoader
 
 from . import torch as shared
 from ._launcher import is_alone
-from ._loaders import PartLoader, deal, is_part
 from ._windlass import Refused
+from .torch._data import PartLoader, deal, is_part
 
 
 def _share() -> None:

@@ -4,7 +4,7 @@ from typing import Any
 
 import torch
 
-from ._windlass import Refused
+from .._windlass import Refused
 
 # The server's name, the settings that it has, and those that must be as they are by default.
 _KNOWN: dict[type, tuple[str, dict[str, str], dict[str, Any]]] = {

@@ -6,7 +6,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ._launcher import follow
+from .._launcher import follow
 
 
 class Group:

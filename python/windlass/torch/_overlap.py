@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from ._windlass import Refused
+from .._windlass import Refused
 
 _WAY_OUT = "leave out overlap=True, which sends each gradient as backward() makes it"
 

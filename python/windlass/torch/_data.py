@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, Sampler, SequentialSampler
 
-from ._launcher import rank, seed, size
+from .._launcher import rank, seed, size
 
 
 class Progress(Protocol):

@@ -9,15 +9,14 @@ from typing import Any, Literal
 import numpy as np
 import torch
 
-from ._bookmark import Bookmark
+from .._launcher import is_alone, launcher, rank
+from .._run import Run
+from .._windlass import Refused
+from ._data import deal
 from ._group import Follower, Group
-from ._launcher import is_alone, launcher, rank
-from ._loaders import deal
-from ._moments import Moments
-from ._optimizers import Settings, on_servers
+from ._optim import Settings, on_servers
 from ._overlap import Overlap, gradient_of
-from ._run import Run
-from ._windlass import Refused
+from ._resume import Bookmark, Moments
 
 __all__ = ["finish", "join"]
 
