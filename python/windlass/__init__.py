@@ -1,7 +1,7 @@
-"""Trains models on many workers: `windlass train --workers 4 --mode ssp -- python train.py`.
+"""Distributed training on parameter servers: `windlass train --workers 4 --mode ssp -- python train.py`.
 
-A script joins by one line: `windlass.torch.join`, `windlass.keras.Share`, `windlass.jax.join` or, with arrays
-of any library, `windlass.join`. Started without `windlass train` it trains alone.
+A script joins the run with `windlass.torch.join`, `windlass.keras.Share`, `windlass.jax.join` or, for arrays
+from any other library, `windlass.join`. Without the launcher, the same script runs as a single process.
 """
 
 from collections.abc import Callable, Mapping
@@ -12,6 +12,7 @@ from numpy.typing import ArrayLike
 
 from . import _launcher
 from ._clients import train_clients
+from ._errors import refused
 from ._launcher import is_alone, rank, seed, size
 from ._notebook import load_ipython_extension
 from ._run import Run, log
@@ -40,24 +41,66 @@ def join(
     optimizer: str | None = None,
     evaluate: Callable[[list[Any]], Any] | None = None,
 ) -> Run:
-    """Trains these arrays together with the other workers. A pass over the data has so many examples.
+    """Joins the run with a set of named arrays, which all workers then train together.
 
-    With an optimizer, such as `adam:beta1=0.8`, the servers have it, and workers push gradients.
-    `evaluate(arrays)` returns an accuracy, or numbers by name. A process of its own calls it during the
-    training.
+    Use this with NumPy, or with any library that has no dedicated adapter. A script can join only once.
+
+    Args:
+        named: The initial parameters by name. Every worker must pass the same names and shapes. A new run
+            starts from the parameters of rank 0.
+        examples: The number of examples in one epoch, summed over all workers. It sets how often the model
+            is evaluated. Defaults to the length of the arrays last passed to `shard`.
+        optimizer: An optimizer for the servers to run, such as `"adam"` or `"adam:beta1=0.8"`. With it, call
+            `Run.push` with gradients. Without it, update the arrays yourself and call `Run.share`.
+        evaluate: A function that takes the list of arrays and returns an accuracy or a dict of metrics.
+            A separate process calls it during training.
+
+    Returns:
+        This worker's handle to the run.
+
+    Raises:
+        Refused: If `named` is empty or differs between workers, the script has already joined, the mode is
+            federated, or `optimizer` is given with `--sync-every` or without the launcher.
+        RunEnded: If the servers cannot be reached.
+
+    Example:
+        run = windlass.join({"w": np.zeros(4)})
+        (w,) = run.arrays()
+        for x, y in batches:
+            (w,) = run.share([w - 0.1 * gradient(w, x, y)], examples=len(x))
+        (w,) = run.finish()
     """
-    return Run(named, examples=examples or _launcher.examples, optimizer=optimizer, evaluate=evaluate)
+    return Run(named, examples=examples or _launcher.epoch_examples, optimizer=optimizer, evaluate=evaluate)
 
 
 def shard(*arrays: Any) -> Any:
-    """This worker's part of the data: of arrays of equal length, the same examples of each."""
+    """Returns this worker's partition of a dataset.
+
+    The partition is random and depends only on the run's seed and the number of workers.
+
+    Args:
+        *arrays: Arrays of equal length, such as features and labels. The same rows are taken from each.
+
+    Returns:
+        A tuple with this worker's rows of each array, or just the rows if you pass one array. With a single
+        worker, the arrays are returned unchanged.
+
+    Raises:
+        Refused: If the arrays differ in length.
+
+    Example:
+        x_train, y_train = windlass.shard(x_train, y_train)
+    """
     length = len(arrays[0])
     if any(len(array) != length for array in arrays):
         lengths = ", ".join(str(len(array)) for array in arrays)
-        raise Refused(f"the arrays have {lengths} examples; they must have equally many")
-    _launcher.examples = length
+        raise refused(
+            f"the arrays passed to shard() have different lengths: {lengths}",
+            hint="pass arrays with one row per example, or shard each dataset in a separate call",
+        )
+    _launcher.epoch_examples = length
     if size() > 1:
-        # Dealt at random: every other example may be of another kind than those between them.
-        mine = np.sort(np.random.default_rng(seed()).permutation(length)[rank() :: size()])
-        arrays = tuple(array[mine] for array in arrays)
+        # Shuffle first: a fixed stride would give workers different classes if the data is periodic.
+        rows = np.sort(np.random.default_rng(seed()).permutation(length)[rank() :: size()])
+        arrays = tuple(array[rows] for array in arrays)
     return arrays if len(arrays) > 1 else arrays[0]

@@ -1,7 +1,7 @@
-"""Trains a PyTorch script as it stands: `windlass train --workers 4 -- python -m windlass train.py`.
+"""Runs an unmodified PyTorch script: `windlass train --workers 4 -- python -m windlass train.py`.
 
-The model is the first that the script calls, and the optimizer the last that it has made. Loaders give each
-worker its part of the data, except where no gradients are computed.
+Windlass trains the first model that the script calls, with the last optimizer that it created. Data loaders
+yield each worker's partition of the data, except while gradients are disabled.
 """
 
 import os
@@ -14,61 +14,61 @@ import torch
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.utils.data import DataLoader
 
-from . import torch as shared
+from ._errors import refused
 from ._launcher import is_alone
-from ._windlass import Refused
-from .torch._data import PartLoader, deal, is_part
+from .torch import join
+from .torch._data import PartitionedLoader, is_partitioned, partition
 
 
-def _share() -> None:
-    """Has PyTorch join the run when the script begins to train."""
+def _patch_torch() -> None:
+    """Patches PyTorch to join the run when the script starts training."""
     optimizers: list[torch.optim.Optimizer] = []
-    # The loaders of this worker by those of the script, and those that are being gone through.
-    loaders: dict[int, PartLoader] = {}
-    going: list[int] = []
-    make, iterate = torch.optim.Optimizer.__init__, DataLoader.__iter__
+    # Both identify the script's loaders by id(). `active` lists those that are being iterated over.
+    partitioned: dict[int, PartitionedLoader] = {}
+    active: list[int] = []
+    original_init, original_iter = torch.optim.Optimizer.__init__, DataLoader.__iter__
 
-    def made(self: torch.optim.Optimizer, *args: Any, **more: Any) -> None:
-        make(self, *args, **more)
+    def record_optimizer(self: torch.optim.Optimizer, *args: Any, **kwargs: Any) -> None:
+        original_init(self, *args, **kwargs)
         optimizers.append(self)
 
-    def part(self: DataLoader[Any]) -> Iterator[Any]:
-        if not torch.is_grad_enabled() or id(self) in going or is_part(self):
-            yield from iterate(self)
+    def iterate_partition(self: DataLoader[Any]) -> Iterator[Any]:
+        if not torch.is_grad_enabled() or id(self) in active or is_partitioned(self):
+            yield from original_iter(self)
             return
-        going.append(id(self))
+        active.append(id(self))
         try:
-            yield from loaders.setdefault(id(self), deal(self))
+            yield from partitioned.setdefault(id(self), partition(self))
         finally:
-            going.remove(id(self))
+            active.remove(id(self))
 
-    def called(module: torch.nn.Module, _: Any) -> None:
+    def join_on_forward(module: torch.nn.Module, _: Any) -> None:
         if not (torch.is_grad_enabled() and module.training and optimizers):
             return
-        trained = {id(p) for group in optimizers[-1].param_groups for p in group["params"]}
-        known = {id(p) for p in module.parameters()}
-        if known.isdisjoint(trained):
+        optimized = {id(p) for group in optimizers[-1].param_groups for p in group["params"]}
+        in_module = {id(p) for p in module.parameters()}
+        if in_module.isdisjoint(optimized):
             return
         hook.remove()
-        if not trained <= known:
-            raise Refused(
-                f"the optimizer has more parameters than the {type(module).__name__} that is called first: "
-                "join by windlass.torch.join"
+        if not optimized <= in_module:
+            raise refused(
+                f"the optimizer has parameters outside the first module called ({type(module).__name__})",
+                hint="call windlass.torch.join() with a module that contains all of them",
             )
-        shared.join(module, optimizers[-1], loaders[going[-1]] if going else None)
+        join(module, optimizers[-1], partitioned[active[-1]] if active else None)
 
-    torch.optim.Optimizer.__init__ = made  # type: ignore[method-assign]
-    DataLoader.__iter__ = part  # type: ignore[method-assign, assignment]
-    hook = register_module_forward_pre_hook(called)
+    torch.optim.Optimizer.__init__ = record_optimizer  # type: ignore[method-assign]
+    DataLoader.__iter__ = iterate_partition  # type: ignore[method-assign, assignment]
+    hook = register_module_forward_pre_hook(join_on_forward)
 
 
 def main() -> None:
-    """Runs the script that the arguments name."""
+    """Runs the script named on the command line."""
     del sys.argv[0]
     if not sys.argv:
         sys.exit("usage: python -m windlass SCRIPT [ARGUMENT]...")
     if not is_alone():
-        _share()
+        _patch_torch()
     sys.path[0] = os.path.dirname(os.path.abspath(sys.argv[0]))
     runpy.run_path(sys.argv[0], run_name="__main__")
 

@@ -1,4 +1,4 @@
-"""Federated learning: trains clients, each by a function of the user's."""
+"""Federated learning with a user-defined function that trains one client."""
 
 import math
 from collections.abc import Callable, Sequence
@@ -7,9 +7,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike
 
+from ._errors import refused
 from ._launcher import launcher
-from ._run import _FEDERATED, Arrays, Flat
-from ._windlass import Refused
+from ._run import FEDERATED_MODES, Arrays, FlatLayout
 
 Fit = Callable[[Arrays, dict[str, Any]], tuple[Sequence[ArrayLike], int, dict[str, Any]]]
 
@@ -23,54 +23,83 @@ def train_clients(
     fraction: float = 1.0,
     evaluate: Callable[[Arrays], Any] | None = None,
 ) -> Arrays:
-    """Trains these parameters on the data of all clients, and returns what they have learned.
+    """Runs federated learning, with `--mode fedavg`, `fedbuff` or `fedasync`.
 
-    `fit(parameters, config)` trains one client, `config["client"]` of `config["clients"]`, and returns the
-    new parameters, the number of its examples, and metrics. In fedavg there are so many rounds; in fedbuff
-    and fedasync each client is trained so many times. A round of fedavg asks a `fraction`
-    of the clients. `evaluate(parameters)` returns an accuracy, or numbers by name. A process of its own calls
-    it during the training.
+    Windlass assigns the clients to the workers. Without the launcher, this runs FedAvg in a single process,
+    trains every client in every round, and does not call `evaluate`.
+
+    Args:
+        fit: Trains one client, like Flower's `NumPyClient.fit`. It is called as `fit(parameters, config)`,
+            where `config` has the keys `"client"` (from 0), `"clients"` and `"round"`. It returns the new
+            parameters, the client's number of examples, and a dict of metrics, of which `"loss"` is reported.
+        parameters: The initial parameters, as a list of arrays.
+        clients: The number of clients.
+        rounds: The number of rounds in fedavg, or how many times each client trains in fedbuff and fedasync.
+        fraction: The fraction of the clients sampled in each fedavg round. `--fraction` and `--cohort`
+            override it.
+        evaluate: A function that takes the list of arrays and returns an accuracy or a dict of metrics.
+            A separate process calls it during training.
+
+    Returns:
+        The final parameters, with the shapes and dtypes of `parameters`.
+
+    Raises:
+        Refused: If `clients` or `rounds` is less than 1, or the mode is not federated.
+        RunEnded: If the run fails or the servers cannot be reached.
+
+    Example:
+        def fit(parameters, config):
+            x, y = load_data(config["client"])
+            return train_locally(parameters, x, y), len(x), {}
+
+        weight, bias = windlass.train_clients(fit, [weight, bias], clients=10, rounds=20)
     """
     if clients < 1 or rounds < 1:
-        raise Refused(f"clients is {clients} and rounds is {rounds}; both must be at least 1")
-    flat = Flat(parameters)
-    start = np.empty(flat.size, np.float32)
-    flat.pack(parameters, start)
+        raise refused(
+            f"train_clients() got clients={clients} and rounds={rounds}", hint="both must be at least 1"
+        )
+    layout = FlatLayout(parameters)
+    values = np.empty(layout.size, np.float32)
+    layout.pack(parameters, values)
 
-    def train(client: int, step: int) -> tuple[Any, int, float]:
-        config = {"client": client, "clients": clients, "round": step}
-        learned, examples, metrics = fit(flat.unpack(start), config)
-        change = np.empty_like(start)
-        flat.pack(learned, change)
-        np.subtract(start, change, out=change)
-        return change, examples, float(metrics.get("loss", math.nan))
+    def train(client: int, round_: int) -> tuple[Any, int, float]:
+        """Returns the client's pseudo-gradient, number of examples and loss."""
+        config = {"client": client, "clients": clients, "round": round_}
+        trained, examples, metrics = fit(layout.unpack(values), config)
+        delta = np.empty_like(values)
+        layout.pack(trained, delta)
+        np.subtract(values, delta, out=delta)
+        return delta, examples, float(metrics.get("loss", math.nan))
 
-    found = launcher()
-    if found is None:
-        for step in range(rounds):
-            changes = [train(client, step)[:2] for client in range(clients)]
-            total = sum(examples for _, examples in changes)
-            start = start - sum(change * np.float32(examples / total) for change, examples in changes)
-        return flat.unpack(start)
-    if found.mode not in _FEDERATED:
-        raise Refused(f"--mode {found.mode} trains no clients; take --mode fedavg, fedbuff or fedasync")
+    connection = launcher()
+    if connection is None:
+        for round_ in range(rounds):
+            deltas = [train(client, round_)[:2] for client in range(clients)]
+            total = sum(examples for _, examples in deltas)
+            values = values - sum(delta * np.float32(examples / total) for delta, examples in deltas)
+        return layout.unpack(values)
+    if connection.mode not in FEDERATED_MODES:
+        raise refused(
+            f"train_clients() requires a federated mode, but the mode is `{connection.mode}`",
+            hint="use `--mode fedavg`, `--mode fedbuff` or `--mode fedasync`",
+        )
     variables = [(f"parameter{index}", np.shape(array)) for index, array in enumerate(parameters)]
-    if found.is_evaluator and evaluate is not None:
-        found.evaluate(variables, start, lambda values: evaluate(flat.unpack(values)))
-    more: dict[str, Any] = {"clients": clients, "rounds": rounds, "fraction": fraction}
-    run = found.join(variables, start, evaluates=evaluate is not None, **more)
-    now = run.pull(start)
-    if found.mode != "fedavg":
-        for turn in range(rounds):
+    if connection.is_evaluator and evaluate is not None:
+        connection.serve_evaluations(variables, values, lambda flat: evaluate(layout.unpack(flat)))
+    options: dict[str, Any] = {"clients": clients, "rounds": rounds, "fraction": fraction}
+    run = connection.join(variables, values, evaluates=evaluate is not None, **options)
+    step = run.pull(values)
+    if connection.mode != "fedavg":
+        for round_ in range(rounds):
             for client in run.assigned():
-                if now is not None:
-                    change, examples, loss = train(client, turn)
-                    now = run.push_pull([change], examples, loss, start, client)
-        now = None
-    # A run that loses a server may go back to a round before its last.
-    while now is not None or (now := run.result(start)) is not None:
+                if step is not None:
+                    delta, examples, loss = train(client, round_)
+                    step = run.push_pull([delta], examples, loss, values, client)
+        step = None
+    # If a server fails, the run can roll back to an earlier round even after the last one.
+    while step is not None or (step := run.result(values)) is not None:
         for client in run.clients():
-            run.push(*train(client, now), client)
-        now = run.pull(start)
+            run.push(*train(client, step), client)
+        step = run.pull(values)
     run.leave()
-    return flat.unpack(start)
+    return layout.unpack(values)

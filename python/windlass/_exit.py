@@ -1,4 +1,4 @@
-"""Tells at the end of a script whether it has failed, which Python does not tell its exit hooks."""
+"""Records whether the script is exiting because of an error, which `atexit` handlers cannot find out."""
 
 import sys
 from types import TracebackType
@@ -6,26 +6,26 @@ from typing import Any, NoReturn
 
 from ._windlass import RunEnded
 
-# Why the script is ending, unless all is well. Whoever sees it go on takes that back.
+# The error that the script is exiting with, if any. Reset if the script catches SystemExit and trains on.
 failure: str | None = None
 
 
-def watch() -> None:
-    """From now on notes an exception that nobody catches, and `sys.exit` with an error."""
-    hook, leave = sys.excepthook, sys.exit
+def install_hooks() -> None:
+    """Starts recording uncaught exceptions, and calls to `sys.exit` with an error status."""
+    original_hook, original_exit = sys.excepthook, sys.exit
 
-    def raised(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+    def on_exception(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         global failure
         failure = f"{kind.__name__}: {error}"
         if isinstance(error, RunEnded):
-            # It is no fault of this script, so that a traceback would mislead.
+            # The script is not at fault, so a traceback would be misleading.
             print(error, file=sys.stderr)
         else:
-            hook(kind, error, trace)
+            original_hook(kind, error, trace)
 
-    def exited(code: Any = None, /) -> NoReturn:
+    def on_exit(code: Any = None, /) -> NoReturn:
         global failure
-        failure = f"the script has called sys.exit({code!r})" if code else None
-        leave(code)
+        failure = f"the script called sys.exit({code!r})" if code else None
+        original_exit(code)
 
-    sys.excepthook, sys.exit = raised, exited
+    sys.excepthook, sys.exit = on_exception, on_exit

@@ -1,4 +1,4 @@
-"""Talks to the launcher, `windlass train -- python ...`, if this script was started by it."""
+"""The connection to the launcher (`windlass train` or `windlass join`) that started this script."""
 
 import json
 import math
@@ -7,26 +7,31 @@ import socket
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 from numpy.typing import NDArray
 
+from ._errors import refused, with_hint
 from ._windlass import Client, Refused, WindlassError
 
-_VARIABLE = "WINDLASS"
+# The environment variable that holds the path of the launcher's socket.
+_SOCKET_VARIABLE = "WINDLASS"
 
 
-class _Launcher:
-    """The connection to the launcher, which says who this worker is."""
+class Launcher:
+    """A Unix socket that carries lines of JSON, some of them followed by the parameters as float32."""
 
     def __init__(self, path: str) -> None:
         self._socket = socket.socket(socket.AF_UNIX)
         try:
             self._socket.connect(path)
         except OSError as error:
-            sentence = f"the launcher that started this script is gone ({path}: {error.strerror})"
-            raise WindlassError(sentence) from error
+            message = with_hint(
+                f"cannot connect to the launcher at {path}: {error.strerror}",
+                hint=f"restart the launcher, or unset {_SOCKET_VARIABLE} to run as a single process",
+            )
+            raise WindlassError(message) from error
         self._stream = self._socket.makefile("rwb")
         hello = self._read()
         self.rank: int = hello["rank"]
@@ -34,18 +39,23 @@ class _Launcher:
         self.seed: int = hello["seed"]
         self.mode: str = hello["mode"]
         self.is_evaluator: bool = hello["evaluates"]
-        # How long a worker trains by itself before it pushes: so many steps, or seconds.
-        self.every_steps: int | None = hello["every_steps"]
-        self.every_seconds: int | None = hello["every_seconds"]
-        self.trains_on: bool = hello["in_flight"] > 1
-        # Where this worker may keep what it needs if it is started again.
+        # --sync-every, as either a number of steps or a time.
+        self.sync_every_steps: int | None = hello["every_steps"]
+        self.sync_every_seconds: int | None = hello["every_seconds"]
+        self.syncs_in_background: bool = hello["in_flight"] > 1
+        # The run directory, where a worker saves the state that it needs after a restart.
         self.directory = Path(hello["directory"])
         self._has_joined = False
+
+    @property
+    def takes_local_steps(self) -> bool:
+        """Whether the run uses --sync-every."""
+        return self.sync_every_steps is not None or self.sync_every_seconds is not None
 
     def _read(self) -> dict[str, Any]:
         line = self._stream.readline()
         if not line:
-            raise WindlassError("the launcher that started this script has ended")
+            raise WindlassError("the launcher that started this script has exited")
         message: dict[str, Any] = json.loads(line)
         return message
 
@@ -55,17 +65,17 @@ class _Launcher:
             self._stream.write(values.astype("<f4", copy=False).tobytes())
         self._stream.flush()
 
-    def evaluate(
+    def serve_evaluations(
         self,
         variables: Sequence[tuple[str, tuple[int, ...]]],
         values: NDArray[np.float32],
-        score: Callable[[NDArray[np.float32]], Any],
+        evaluate: Callable[[NDArray[np.float32]], Any],
     ) -> NoReturn:
-        """Scores the values that the launcher sends, one after the other, and then ends this process."""
+        """Evaluates each set of parameters that the launcher sends, then exits the process."""
         self._write({"variables": variables}, values)
         while self._stream.readline():
-            sent = np.frombuffer(self._stream.read(values.nbytes), "<f4")
-            self._write(_metrics(score(sent)))
+            received = np.frombuffer(self._stream.read(values.nbytes), "<f4")
+            self._write(_metrics_message(evaluate(received)))
         sys.exit()
 
     def join(
@@ -73,78 +83,115 @@ class _Launcher:
         variables: Sequence[tuple[str, tuple[int, ...]]],
         values: NDArray[np.float32],
         untrained: str = "",
-        **more: Any,
+        **options: Any,
     ) -> Client:
-        """Says what this worker trains, and joins the run when its servers are there."""
+        """Describes the model to the launcher, waits for the servers to start, and connects to them."""
         if self._has_joined:
-            raise Refused("a script joins once: train on without joining, or by windlass train --from RUN")
+            raise refused(
+                "a script can join a run only once",
+                hint="keep using the first join, or start a new run with `windlass train --init-from RUN`",
+            )
         self._has_joined = True
-        self._write({"variables": variables, "untrained": untrained, **more}, values)
-        answer = self._read()
-        if "refused" in answer:
-            raise Refused(answer["refused"])
-        return Client(variables=variables, untrained=untrained, **answer["admitted"])
+        self._write({"variables": variables, "untrained": untrained, **options}, values)
+        reply = self._read()
+        if "refused" in reply:
+            raise Refused(reply["refused"])
+        return Client(variables=variables, untrained=untrained, **reply["admitted"])
 
 
-def _metrics(measured: Any) -> dict[str, Any]:
-    """What `evaluate` has returned: an accuracy, or numbers by name."""
-    named = dict(measured) if isinstance(measured, Mapping) else {"accuracy": measured}
+def _metrics_message(result: Any) -> dict[str, Any]:
+    """Converts the result of `evaluate`, an accuracy or a dict of metrics, to the launcher's format."""
+    named = dict(result) if isinstance(result, Mapping) else {"accuracy": result}
     numbers = {str(name): float(value) for name, value in named.items()}
     finite = {name: value for name, value in numbers.items() if math.isfinite(value)}
-    known: dict[str, Any] = {name: finite.pop(name) for name in ("accuracy", "loss") if name in finite}
-    return {**known, "metrics": finite}
+    standard: dict[str, Any] = {name: finite.pop(name) for name in ("accuracy", "loss") if name in finite}
+    return {**standard, "metrics": finite}
 
 
-# Examples in a pass over the data, if `windlass.shard` has dealt them.
-examples = 0
-_launcher: _Launcher | None = None
+class WorkerInfo(NamedTuple):
+    """A worker's position in its run."""
+
+    rank: int
+    size: int
+    seed: int
 
 
-def launcher() -> _Launcher | None:
-    """The launcher; None if this script runs alone."""
-    global _launcher
-    path = os.environ.get(_VARIABLE)
+# The number of examples in one epoch, once `windlass.shard` has seen the dataset.
+epoch_examples = 0
+_connection: Launcher | None = None
+_leader_info: WorkerInfo | None = None
+
+
+def launcher() -> Launcher | None:
+    """Returns the connection, opening it on first use, or None if the script runs without the launcher."""
+    global _connection
+    path = os.environ.get(_SOCKET_VARIABLE)
     if path is None:
         return None
-    if _launcher is None:
-        _launcher = _Launcher(path)
-    return _launcher
+    if _connection is None:
+        _connection = Launcher(path)
+    return _connection
 
 
-# Rank, size and seed, in a process that another one speaks for.
-_place: tuple[int, int, int] | None = None
+def follow(leader: WorkerInfo) -> None:
+    """Adopts the position of this worker's leader process, the only one that connects to the launcher."""
+    global _leader_info
+    _leader_info = leader
 
 
-def follow(rank: int, size: int, seed: int) -> None:
-    """Takes this place from the process that speaks for this one. There is one socket for both."""
-    global _place
-    _place = rank, size, seed
+def worker_info() -> WorkerInfo:
+    """Returns this worker's position in the run."""
+    if _leader_info is not None:
+        return _leader_info
+    connection = launcher()
+    if connection is None:
+        return WorkerInfo(rank=0, size=1, seed=1)
+    return WorkerInfo(connection.rank, connection.size, connection.seed)
 
 
 def rank() -> int:
-    """The number of this worker, from 0 on; 0 in a script that runs alone."""
-    if _place:
-        return _place[0]
-    found = launcher()
-    return found.rank if found else 0
+    """Returns the index of this worker.
+
+    Returns:
+        A number from 0 to `size() - 1`. It is 0 without the launcher, and in the evaluator process.
+
+    Raises:
+        WindlassError: If the launcher that started the script has exited.
+
+    Example:
+        if windlass.rank() == 0:
+            print("training is complete")
+    """
+    return worker_info().rank
 
 
 def size() -> int:
-    """The number of workers; 1 in a script that runs alone."""
-    if _place:
-        return _place[1]
-    found = launcher()
-    return found.size if found else 1
+    """Returns the number of workers that the run started with.
+
+    Returns:
+        The value of `--workers`, or 1 without the launcher.
+
+    Raises:
+        WindlassError: If the launcher that started the script has exited.
+
+    Example:
+        files = all_files[windlass.rank() :: windlass.size()]
+    """
+    return worker_info().size
 
 
 def is_alone() -> bool:
-    """Whether this script was started without `windlass train`."""
-    return _VARIABLE not in os.environ
+    """Reports whether the script is running as a single process, without the launcher.
+
+    Returns:
+        False under `windlass train`, `join`, `compare` or `flower`, even with one worker. Otherwise True.
+
+    Example:
+        epochs = 1 if windlass.is_alone() else 10
+    """
+    return _SOCKET_VARIABLE not in os.environ
 
 
 def seed() -> int:
-    """The seed of the run, the same in every worker."""
-    if _place:
-        return _place[2]
-    found = launcher()
-    return found.seed if found else 1
+    """Returns the run's seed, which is the same on every worker."""
+    return worker_info().seed

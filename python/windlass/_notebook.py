@@ -1,4 +1,4 @@
-"""Trains a cell of a notebook that begins with `%%windlass --workers 4`, after `%load_ext windlass`."""
+"""The `%%windlass` cell magic, which runs a notebook cell as a training script."""
 
 import shlex
 import shutil
@@ -9,34 +9,36 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+from ._errors import with_hint
 from ._windlass import WindlassError
 
 
 def train_cell(flags: str, cell: str) -> None:
-    """Runs the cell as a script under `windlass train` with these flags, and shows what that says."""
-    beside = Path(sys.executable).with_name("windlass")
-    program = str(beside) if beside.exists() else shutil.which("windlass")
+    """Runs the cell as a script under `windlass train` with the given flags, and prints the output."""
+    installed = Path(sys.executable).with_name("windlass")
+    program = str(installed) if installed.exists() else shutil.which("windlass")
     if program is None:
-        raise WindlassError("the program windlass is neither beside Python nor in PATH")
-    with tempfile.TemporaryDirectory() as folder:
-        script = Path(folder, "cell.py")
+        problem = f"cannot find the `windlass` program in {installed.parent} or on PATH"
+        raise WindlassError(with_hint(problem, hint="install Windlass in the notebook kernel's environment"))
+    with tempfile.TemporaryDirectory() as directory:
+        script = Path(directory, "cell.py")
         script.write_text(cell)
         command = [program, "train", *shlex.split(flags), "--", sys.executable, str(script)]
-        # In a session of its own it is interrupted once, by the lines below.
+        # In a separate session, the launcher receives an interrupt only once: from the handler below.
         with subprocess.Popen(
             command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True
-        ) as run:
-            assert run.stdout is not None
+        ) as process:
+            assert process.stdout is not None
             try:
-                _show(run.stdout)
+                _print_lines(process.stdout)
             except KeyboardInterrupt:
-                run.send_signal(signal.SIGINT)
-                _show(run.stdout)
-    if run.returncode:
-        raise WindlassError(f"windlass train has ended with code {run.returncode}")
+                process.send_signal(signal.SIGINT)
+                _print_lines(process.stdout)
+    if process.returncode:
+        raise WindlassError(f"`windlass train` exited with code {process.returncode}")
 
 
-def _show(lines: Any) -> None:
+def _print_lines(lines: Any) -> None:
     for line in lines:
         # The script is gone by then.
         if not line.startswith("Repeat it:"):
@@ -44,5 +46,15 @@ def _show(lines: Any) -> None:
 
 
 def load_ipython_extension(ipython: Any) -> None:
-    """Makes `%%windlass` known to a notebook."""
+    """Registers the `%%windlass` cell magic. IPython calls this when you run `%load_ext windlass`.
+
+    A cell that starts with `%%windlass FLAGS` runs as a script under `windlass train FLAGS`. The cell must be
+    self-contained, because it cannot see the notebook's variables. A failed run raises `WindlassError`.
+
+    Args:
+        ipython: The active IPython shell.
+
+    Example:
+        get_ipython().run_line_magic("load_ext", "windlass")
+    """
     ipython.register_magic_function(train_cell, magic_kind="cell", magic_name="windlass")

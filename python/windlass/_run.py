@@ -1,4 +1,4 @@
-"""Trains arrays together with other workers, whichever library they belong to."""
+"""Synchronizes a worker's parameters with the servers, independently of any framework."""
 
 import atexit
 import contextlib
@@ -13,47 +13,59 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from . import _exit
+from ._errors import refused
 from ._launcher import launcher
-from ._windlass import Client, Refused, WindlassError
+from ._windlass import Client, WindlassError
 
-_FEDERATED = ("fedavg", "fedbuff", "fedasync")
+FEDERATED_MODES = ("fedavg", "fedbuff", "fedasync")
 
 Arrays = list[NDArray[Any]]
 
 
-class Flat:
-    """Arrays laid end to end as float32, and back in their own shapes and types."""
+class FlatLayout:
+    """Converts between a list of arrays and one flat float32 buffer."""
 
     def __init__(self, arrays: Iterable[ArrayLike]) -> None:
-        self._like = [np.asarray(array) for array in arrays]
-        self._ends = np.cumsum([array.size for array in self._like]).tolist()
+        self._templates = [np.asarray(array) for array in arrays]
+        self._ends = np.cumsum([array.size for array in self._templates]).tolist()
         self.size: int = self._ends[-1] if self._ends else 0
 
     def pack(self, arrays: Iterable[ArrayLike], into: NDArray[np.float32]) -> None:
-        """Copies the arrays into a flat one."""
+        """Copies the arrays into a flat buffer."""
         start = 0
         for array, end in zip(arrays, self._ends, strict=True):
             into[start:end] = np.asarray(array).reshape(-1)
             start = end
 
     def unpack(self, flat: NDArray[np.float32]) -> Arrays:
-        """Copies of the arrays that a flat one holds."""
+        """Returns copies of the arrays in a flat buffer, with their original shapes and dtypes."""
         starts = [0, *self._ends[:-1]]
-        parts = zip(self._like, starts, self._ends, strict=True)
+        parts = zip(self._templates, starts, self._ends, strict=True)
         return [flat[start:end].reshape(like.shape).astype(like.dtype) for like, start, end in parts]
 
 
-# The weight of what a worker has learned by itself while its push was answered, beside the answer.
-_OWN = np.float32(0.5)
-_EXAMPLES_MAX = 1 << 24
+# When a background sync completes, the worker continues from a weighted mean of its local parameters and the
+# servers' reply. This is the weight of the local parameters.
+_LOCAL_WEIGHT = np.float32(0.5)
+_EXAMPLES_PER_PUSH_MAX = 1 << 24
 
 
 class Run:
-    """Arrays that are trained together with other workers.
+    """A worker's handle to a run. Create one with `windlass.join`, which describes the arguments.
 
-    Each worker changes them as it likes, then calls `share`, and goes on with what all have learned. If the
-    servers have the optimizer, workers call `push` with gradients instead. In a script that runs alone
-    nothing is shared.
+    Update the arrays locally and call `share`, or call `push` with gradients if the servers run the
+    optimizer. Without the launcher, `share` and `finish` return your arrays unchanged.
+
+    Attributes:
+        step: The run's step as of the last synchronization. It is above 0 after a restart or resume.
+        is_over: Whether the run has ended, for example because it reached `--target`.
+
+    Example:
+        run = windlass.join({"w": w, "b": b})
+        w, b = run.arrays()
+        for x, y in batches:
+            w, b = run.share(train_step(w, b, x, y), examples=len(x))
+        w, b = run.finish()
     """
 
     def __init__(
@@ -63,148 +75,207 @@ class Run:
         examples: int = 0,
         optimizer: str | None = None,
         evaluate: Callable[[Arrays], Any] | None = None,
-        **more: Any,
+        **options: Any,
     ) -> None:
         if not named:
-            raise Refused("there is nothing to train: no arrays were given")
-        self._flat = Flat(named.values())
+            raise refused("there are no parameters to train", hint="pass at least one array to join()")
+        self._layout = FlatLayout(named.values())
         self._client: Client | None = None
         self._arrays = list(named.values())
-        # Gives the arrays as the script has them now, for one that ends without `finish`.
+        # Returns the script's current arrays, in case it exits without calling `finish`.
         self.current: Callable[[], Sequence[ArrayLike]] = lambda: self._arrays
-        # Whether the script still has arrays of its own, which are not the run's. A step on those is dropped.
-        self.is_astray = False
+        # True while the script still holds initial arrays that differ from the run's. A step taken from those
+        # is discarded.
+        self.needs_initial_sync = False
         self.is_over = False
         self.step = 0
-        # What this worker has done by itself since its last push.
-        self._steps, self._examples, self._began = 0, 0, time.monotonic()
-        self._going: threading.Thread | None = None
-        # While a push leaves during a backward pass: the metrics that wait for its end.
-        self._deferred: dict[str, float] | None = None
-        found = launcher()
-        if found is None:
+        # Local progress since the last push.
+        self._local_steps, self._local_examples, self._last_sync = 0, 0, time.monotonic()
+        self._background_push: threading.Thread | None = None
+        # Metrics that are held back while a push overlaps with a backward pass. None at all other times.
+        self._deferred_metrics: dict[str, float] | None = None
+        connection = launcher()
+        if connection is None:
             if optimizer is not None:
-                raise Refused("a script that runs alone has no servers, and needs an optimizer of its own")
+                raise refused(
+                    "optimizer= requires parameter servers, but the script is running without the launcher",
+                    hint="start it with `windlass train`, or update the arrays locally and call share()",
+                )
             return
-        if found.mode in _FEDERATED:
-            raise Refused(
-                f"--mode {found.mode} trains clients: call windlass.train_clients, or take another mode"
+        if connection.mode in FEDERATED_MODES:
+            raise refused(
+                f"`--mode {connection.mode}` is federated, but the script does not define clients",
+                hint="call windlass.train_clients(), or use a data-parallel mode such as `--mode sync`",
             )
-        self._every = found.every_steps, found.every_seconds
-        self.is_local = self._every != (None, None)
-        self._trains_on = self.is_local and found.trains_on
-        if self.is_local and optimizer is not None:
-            raise Refused("with --every the servers combine what workers have learned: leave out optimizer=")
-        self.values = np.empty(self._flat.size, np.float32)
-        self._change = np.empty_like(self.values)
-        self._flat.pack(self._arrays, self.values)
-        # What this worker began with after its last push.
-        self.start = self.values
+        self._sync_every = connection.sync_every_steps, connection.sync_every_seconds
+        self._takes_local_steps = connection.takes_local_steps
+        self._syncs_in_background = self._takes_local_steps and connection.syncs_in_background
+        if self._takes_local_steps and optimizer is not None:
+            raise refused(
+                "optimizer= cannot be used with `--sync-every`, because workers send updates, not gradients",
+                hint="remove optimizer= and call share(); choose the outer optimizer with `--optimizer`",
+            )
+        # The parameters most recently received from the servers.
+        self.values = np.empty(self._layout.size, np.float32)
+        self._delta = np.empty_like(self.values)
+        self._layout.pack(self._arrays, self.values)
+        # The parameters that the next update is measured from.
+        self.base = self.values
         variables = [(name, np.shape(array)) for name, array in named.items()]
-        if found.is_evaluator:
+        if connection.is_evaluator:
             if evaluate is None:
-                raise Refused("only some workers join with evaluate=; all must")
-            found.evaluate(variables, self.values, lambda values: evaluate(self._flat.unpack(values)))
-        more |= {"examples": examples, "optimizer": optimizer, "evaluates": evaluate is not None}
-        self._client = found.join(variables, self.values, **more)
-        _open.append(self)
-        _exit.watch()
-        self._change[:] = self.values
-        self._went_on(self._client.pull(self.values))
-        self.is_astray = not np.array_equal(self._change, self.values)
+                raise refused(
+                    "only some processes passed evaluate= to join()", hint="pass it on every rank or on none"
+                )
+            connection.serve_evaluations(
+                variables, self.values, lambda flat: evaluate(self._layout.unpack(flat))
+            )
+        options |= {"examples": examples, "optimizer": optimizer, "evaluates": evaluate is not None}
+        self._client = connection.join(variables, self.values, **options)
+        _active_runs.append(self)
+        _exit.install_hooks()
+        self._delta[:] = self.values
+        self._record_step(self._client.pull(self.values))
+        self.needs_initial_sync = not np.array_equal(self._delta, self.values)
 
     @property
     def is_alone(self) -> bool:
-        """Whether nothing is shared, since the script runs alone."""
+        """Whether the script is running as a single process, without the launcher."""
         return self._client is None
 
     def arrays(self) -> Arrays:
-        """What all have learned, as of the last call."""
+        """Returns the run's parameters as of the last synchronization.
+
+        Call this after joining, so that every worker starts from the same parameters. Otherwise, a first
+        step taken from different parameters is discarded.
+
+        Returns:
+            The arrays, with the order, shapes and dtypes that were passed to `join`.
+
+        Example:
+            w, b = run.arrays()
+        """
         if self.is_alone:
             return [np.asarray(array) for array in self._arrays]
-        self.is_astray = False
-        return self._flat.unpack(self.values)
+        self.needs_initial_sync = False
+        return self._layout.unpack(self.values)
 
     def share(self, arrays: Sequence[ArrayLike], examples: int, loss: float | None = None) -> Arrays:
-        """Gives what this worker has learned from so many examples, and returns what all have learned."""
+        """Sends this worker's update, and returns parameters that include the other workers' updates.
+
+        Call this after every local step. With `--sync-every`, it communicates only when a synchronization is
+        due, and otherwise returns `arrays` unchanged.
+
+        Args:
+            arrays: The parameters after the local step, in the order that was passed to `join`.
+            examples: The number of examples in the step, which is the update's weight in an average.
+            loss: The training loss, for progress reports.
+
+        Returns:
+            The parameters to continue training from.
+
+        Raises:
+            RunEnded: If the run has failed or the servers cannot be reached.
+
+        Example:
+            w, b = run.share([w - 0.1 * grad_w, b - 0.1 * grad_b], examples=64)
+        """
         self._arrays = list(arrays)
         if self._client is None or not self.is_due(examples):
             return [np.asarray(array) for array in arrays]
         return self.share_now(arrays, loss)
 
     def share_now(self, arrays: Sequence[ArrayLike], loss: float | None = None) -> Arrays:
-        """As `share`, when `is_due` has said so."""
-        if self.is_astray:
+        """Internal: the rest of `share`, for use after `is_due` has returned True."""
+        if self.needs_initial_sync:
             return self.arrays()
-        mine = np.empty_like(self.values) if self._trains_on else self._change
-        self._flat.pack(arrays, mine)
-        self.share_flat(mine, loss)
-        learned = self._flat.unpack(mine)
-        self._arrays = list(learned)
-        return learned
+        local = np.empty_like(self.values) if self._syncs_in_background else self._delta
+        self._layout.pack(arrays, local)
+        self.share_flat(local, loss)
+        synced = self._layout.unpack(local)
+        self._arrays = list(synced)
+        return synced
 
     def is_due(self, examples: int) -> bool:
-        """Counts a step over so many examples, and says whether what was learned is to be shared now."""
+        """Internal: counts one local step, and returns whether it is time to synchronize."""
         assert self._client is not None
-        if self.is_astray:
+        if self.needs_initial_sync:
             return True
-        self._steps, self._examples = self._steps + 1, self._examples + max(examples, 1)
-        if not self.is_local:
+        self._local_steps += 1
+        self._local_examples += max(examples, 1)
+        if not self._takes_local_steps:
             return True
         self._client.step_alone()
-        steps, seconds = self._every
-        is_answered = self._going is not None and not self._going.is_alive()
-        return is_answered or self._is_full(steps, seconds)
+        has_reply = self._background_push is not None and not self._background_push.is_alive()
+        return has_reply or self._interval_has_elapsed()
 
-    def _is_full(self, steps: int | None, seconds: int | None) -> bool:
-        return (
-            steps is not None
-            and self._steps >= steps
-            or (seconds is not None and time.monotonic() - self._began >= seconds)
-        )
+    def _interval_has_elapsed(self) -> bool:
+        steps, seconds = self._sync_every
+        if steps is not None and self._local_steps >= steps:
+            return True
+        return seconds is not None and time.monotonic() - self._last_sync >= seconds
 
-    def share_flat(self, mine: NDArray[np.float32], loss: float | None = None) -> None:
-        """As `share`, for arrays laid end to end, which are then what this worker goes on with."""
+    def share_flat(self, local: NDArray[np.float32], loss: float | None = None) -> None:
+        """Internal: `share_now` for a flat buffer, which receives the parameters to continue from."""
         if self._client is None or self.is_over:
             return
-        if self._going is not None:
-            began = time.monotonic()
+        if self._background_push is not None:
+            wait_start = time.monotonic()
             self._client.catch_up()
-            self._going.join()
-            self._going = None
-            self._client.waited(time.monotonic() - began)
-            self.start = self.values
-            # What came for the last push is mixed with what was learned since.
-            mine *= _OWN
-            mine += (1 - _OWN) * self.values
-            if not self._is_full(*self._every):
+            self._background_push.join()
+            self._background_push = None
+            self._client.waited(time.monotonic() - wait_start)
+            self.base = self.values
+            # Mix the reply to the previous push with the local progress made since then.
+            local *= _LOCAL_WEIGHT
+            local += (1 - _LOCAL_WEIGHT) * self.values
+            if not self._interval_has_elapsed():
                 return
-        np.subtract(self.start, mine, out=self._change)
-        examples, self._examples = min(self._examples, _EXAMPLES_MAX), 0
-        self._steps, self._began = 0, time.monotonic()
-        if self._trains_on:
-            self._going = threading.Thread(target=self._push_behind, args=(examples, loss))
-            self._going.start()
+        np.subtract(self.base, local, out=self._delta)
+        examples, self._local_examples = min(self._local_examples, _EXAMPLES_PER_PUSH_MAX), 0
+        self._local_steps, self._last_sync = 0, time.monotonic()
+        if self._syncs_in_background:
+            self._background_push = threading.Thread(target=self._push_in_background, args=(examples, loss))
+            self._background_push.start()
             return
-        self.push_flat([self._change], examples, loss)
-        self._began = time.monotonic()
-        self.start = self.values
-        mine[:] = self.values
+        self.push_flat([self._delta], examples, loss)
+        self._last_sync = time.monotonic()
+        self.base = self.values
+        local[:] = self.values
 
-    def _push_behind(self, examples: int, loss: float | None) -> None:
+    def _push_in_background(self, examples: int, loss: float | None) -> None:
         try:
-            self.push_flat([self._change], examples, loss, behind=True)
+            self.push_flat([self._delta], examples, loss, in_background=True)
         except WindlassError as error:
-            # The next call to the client raises the same.
+            # The next call to the client raises the same error in the training thread.
             print(f"error: {error}", file=sys.stderr)
 
     def push(
         self, gradients: Sequence[ArrayLike], examples: int, rate: float, loss: float | None = None
     ) -> Arrays:
-        """Gives mean gradients over so many examples, and returns what the servers have made of them."""
-        if not self.is_astray:
-            self._flat.pack(gradients, self._change)
-            self.push_flat([self._change], examples, loss, rate)
+        """Sends gradients to the servers' optimizer, and returns the updated parameters.
+
+        This requires `optimizer=` in `windlass.join`.
+
+        Args:
+            gradients: The mean gradient of each array, in the order that was passed to `join`.
+            examples: The number of examples in the batch, which is the gradient's weight in an average.
+            rate: The learning rate for this step.
+            loss: The training loss, for progress reports.
+
+        Returns:
+            The parameters to compute the next gradients on.
+
+        Raises:
+            RunEnded: If the run has failed or the servers cannot be reached.
+
+        Example:
+            run = windlass.join({"w": w}, optimizer="adam")
+            (w,) = run.push([grad_w], examples=64, rate=0.001)
+        """
+        if not self.needs_initial_sync:
+            self._layout.pack(gradients, self._delta)
+            self.push_flat([self._delta], examples, loss, rate)
         return self.arrays()
 
     def push_flat(
@@ -212,90 +283,129 @@ class Run:
         gradient: Sequence[NDArray[np.float32]],
         examples: int,
         loss: float | None = None,
-        rate: float | None = None,
-        behind: bool = False,
+        lr: float | None = None,
+        in_background: bool = False,
     ) -> None:
-        """As `push`, for flat pieces of the gradient. The result is in `values`."""
+        """Internal: `push` for a gradient given as flat pieces. Writes the result to `values`."""
         if self._client is not None and not self.is_over:
-            told = math.nan if loss is None else float(loss)
-            count = max(examples, 1)
-            deferred, self._deferred = self._deferred, None
-            self._went_on(self._client.push_pull(gradient, count, told, self.values, None, rate, behind))
+            loss = math.nan if loss is None else float(loss)
+            deferred, self._deferred_metrics = self._deferred_metrics, None
+            self._record_step(
+                self._client.push_pull(gradient, max(examples, 1), loss, self.values, None, lr, in_background)
+            )
             if deferred:
                 self.log(**deferred)
 
-    def push_from(self, variable: int, gradient: NDArray[np.float32], examples: int, rate: float) -> None:
-        """Sends a flat gradient from this variable on, ahead of the rest. `push_flat` ends the push."""
+    def push_from(self, variable: int, gradient: NDArray[np.float32], examples: int, lr: float) -> None:
+        """Internal: sends a flat gradient early, from `variable` onward. `push_flat` completes the push."""
         if self._client is not None and not self.is_over:
-            self._deferred = self._deferred or {}
-            self._client.push_from(variable, gradient, examples, rate)
+            self._deferred_metrics = self._deferred_metrics or {}
+            self._client.push_from(variable, gradient, examples, lr)
 
-    def _went_on(self, step: int | None) -> None:
+    def _record_step(self, step: int | None) -> None:
         _exit.failure = None
         self.is_over = step is None
         self.step = self.step if step is None else step
 
     def log(self, **metrics: float) -> None:
-        """Shows these numbers to those who watch the run, and writes them into its log."""
-        if self._deferred is not None:
-            self._deferred |= metrics
+        """Reports custom metrics, like `windlass.log`.
+
+        Args:
+            **metrics: Numbers by name.
+
+        Raises:
+            RunEnded: If the run has failed or the servers cannot be reached.
+
+        Example:
+            run.log(reward=12.5)
+        """
+        if self._deferred_metrics is not None:
+            self._deferred_metrics |= metrics
         elif self._client is not None and not self.is_over:
             self._client.log({name: float(value) for name, value in metrics.items()})
 
     def finish(self, arrays: Sequence[ArrayLike] | None = None) -> Arrays:
-        """Waits until every worker has done its part, and returns the result, which is the same for all.
+        """Waits for all workers to finish training, and returns the final parameters.
 
-        The arrays are those that this worker has by now, if they are not what it gave last.
+        If the script exits normally without calling this, it is called automatically.
+
+        Args:
+            arrays: This worker's current parameters, if they have changed since the last call to `share`.
+                With `--sync-every`, they are used to send the local steps that are still unsynchronized.
+
+        Returns:
+            The final parameters, which are identical on every worker.
+
+        Raises:
+            RunEnded: If the run has failed or the servers cannot be reached.
+
+        Example:
+            w, b = run.finish()
         """
-        if self._client is not None and self in _open:
-            mine = np.empty_like(self.values)
-            self._flat.pack(self.current() if arrays is None else arrays, mine)
-            self.finish_flat(mine)
+        if self._client is not None and self in _active_runs:
+            local = np.empty_like(self.values)
+            self._layout.pack(self.current() if arrays is None else arrays, local)
+            self.finish_flat(local)
         return self.arrays()
 
-    def finish_flat(self, mine: NDArray[np.float32]) -> None:
-        """As `finish`, for a worker that has arrays laid end to end. The result is in `values`."""
-        if self._client is None or self not in _open:
+    def finish_flat(self, local: NDArray[np.float32]) -> None:
+        """Internal: `finish` for a flat buffer. Writes the result to `values`."""
+        if self._client is None or self not in _active_runs:
             return
-        _open.remove(self)
-        if self._deferred is not None:
-            reason = "with overlap=True each backward() needs its optimizer.step(), and the last had none"
-            self.give_up(reason)
-            raise Refused(reason)
-        if self.is_local and (self._examples or self._going is not None):
-            # What was learned since the last push counts, too.
-            self._trains_on, self._every = False, (1, None)
-            self.share_flat(mine)
+        _active_runs.remove(self)
+        if self._deferred_metrics is not None:
+            error = refused(
+                "the last backward() was not followed by optimizer.step(), which overlap=True requires",
+                hint="call optimizer.step() after every backward(), or remove overlap=True",
+            )
+            self.abort(str(error))
+            raise error
+        if self._takes_local_steps and (self._local_examples or self._background_push is not None):
+            # Send the local steps taken since the last push.
+            self._syncs_in_background, self._sync_every = False, (1, None)
+            self.share_flat(local)
         self._client.result(self.values)
         self._client.leave()
         self.is_over = True
 
-    def give_up(self, reason: str) -> None:
-        """Ends the run for all, since this worker cannot go on."""
+    def abort(self, reason: str) -> None:
+        """Internal: fails the run for all workers, because this one cannot continue."""
         if self._client is not None:
-            with contextlib.suppress(WindlassError):  # It may have ended already.
+            with contextlib.suppress(WindlassError):  # The run may have ended already.
                 self._client.abort(reason)
 
 
-# Runs that this script takes part in. Others wait for it until it has finished.
-_open: list[Run] = []
+# Runs that this script has joined and not finished. The other workers wait until it finishes or aborts them.
+_active_runs: list[Run] = []
 
 
-def _finish_all() -> None:
-    for run in list(_open):
+def _finish_at_exit() -> None:
+    for run in list(_active_runs):
         try:
             if _exit.failure is None:
                 run.finish()
             else:
-                run.give_up(_exit.failure)
+                run.abort(_exit.failure)
         except WindlassError as error:
             print(f"error: {error}", file=sys.stderr)
 
 
 def log(**metrics: float) -> None:
-    """Shows numbers that this script measures to those who watch the run, and writes them into its log."""
-    for run in _open:
+    """Reports custom metrics to `windlass top`, TensorBoard (as `train/NAME`) and the run's `events.jsonl`.
+
+    This does nothing without the launcher, before the script has joined, or after it has finished.
+
+    Args:
+        **metrics: Numbers by name.
+
+    Raises:
+        RunEnded: If the run has failed or the servers cannot be reached.
+
+    Example:
+        windlass.log(reward=12.5, grad_norm=0.3)
+    """
+    for run in _active_runs:
         run.log(**metrics)
 
 
-atexit.register(_finish_all)
+atexit.register(_finish_at_exit)

@@ -3,9 +3,14 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-class WindlassError(Exception): ...
-class Refused(WindlassError): ...
-class RunEnded(WindlassError): ...
+class WindlassError(Exception):
+    """The base class of Windlass errors."""
+
+class Refused(WindlassError):
+    """Windlass rejected a call, or rejected this worker, because of how the script or the run is set up."""
+
+class RunEnded(WindlassError):
+    """The run has ended, or its servers cannot be reached."""
 
 class Client:
     def __init__(

@@ -1,7 +1,7 @@
-"""Runs a Flower app as it stands: `windlass flower APP [flags]`.
+"""Runs an unmodified Flower app: `windlass flower APP [flags]`.
 
-Every worker runs the server app. Where that starts its strategy, the worker trains clients by the client app,
-and the servers of Windlass average. What comes after the training is done by one worker alone.
+Every worker runs the ServerApp. When that starts its strategy, the worker trains its clients by calling the
+ClientApp, and the Windlass servers average the results. Only rank 0 runs the code after the strategy returns.
 """
 
 import argparse
@@ -17,63 +17,69 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, MetricR
 from flwr.serverapp.strategy import FedAvg, Result, Strategy
 
 from ._clients import train_clients
+from ._errors import refused
 from ._launcher import rank
 from ._windlass import Refused
 
 
-def _flat(config: Mapping[str, Any], before: str = "") -> dict[str, Any]:
-    """The settings of an app as it reads them: those of tables have the name of the table before a point."""
-    found: dict[str, Any] = {}
+def _flatten(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Flattens nested TOML tables into dotted keys, which is how an app reads its run config."""
+    flat: dict[str, Any] = {}
     for name, value in config.items():
-        found |= _flat(value, f"{before}{name}.") if isinstance(value, dict) else {f"{before}{name}": value}
-    return found
+        key = f"{prefix}{name}"
+        flat |= _flatten(value, f"{key}.") if isinstance(value, dict) else {key: value}
+    return flat
 
 
 class _App:
-    """The two parts of an app, and its settings."""
+    """A Flower app's ServerApp, ClientApp and run config."""
 
-    def __init__(self, folder: Path, clients: int, changes: str) -> None:
+    def __init__(self, directory: Path, clients: int, overrides: str) -> None:
         try:
-            project = tomllib.loads((folder / "pyproject.toml").read_text())
-            parts = project["tool"]["flwr"]["app"]["components"]
+            project = tomllib.loads((directory / "pyproject.toml").read_text())
+            components = project["tool"]["flwr"]["app"]["components"]
         except (OSError, KeyError) as error:
-            raise Refused(f"{folder} is no Flower app: its pyproject.toml names no components") from error
-        self._config = _flat(project["tool"]["flwr"]["app"].get("config", {}))
-        self._config |= _flat(tomllib.loads(changes.replace(" ", "\n")))
+            raise refused(
+                f"{directory} is not a Flower app",
+                hint="pass a directory whose pyproject.toml has a [tool.flwr.app.components] table",
+            ) from error
+        self._config = _flatten(project["tool"]["flwr"]["app"].get("config", {}))
+        self._config |= _flatten(tomllib.loads(overrides.replace(" ", "\n")))
         self.clients = clients
-        sys.path.insert(0, str(folder))
-        self.server, self.client = (self._part(parts[name]) for name in ("serverapp", "clientapp"))
+        sys.path.insert(0, str(directory))
+        self.server, self.client = (self._import(components[name]) for name in ("serverapp", "clientapp"))
 
     @staticmethod
-    def _part(name: str) -> Any:
-        module, _, attribute = name.partition(":")
+    def _import(reference: str) -> Any:
+        module, _, attribute = reference.partition(":")
         return getattr(importlib.import_module(module), attribute)
 
     def context(self, client: int | None = None) -> Context:
-        """What a part of the app is told of its place."""
-        place = {} if client is None else {"partition-id": client, "num-partitions": self.clients}
-        return Context(1, 0 if client is None else client + 1, place, RecordDict(), self._config)
+        """Returns the context for a client, or for the ServerApp if `client` is None."""
+        node_config = {} if client is None else {"partition-id": client, "num-partitions": self.clients}
+        return Context(1, 0 if client is None else client + 1, node_config, RecordDict(), self._config)
 
-    def ask(self, client: int, what: str, content: RecordDict) -> RecordDict:
-        """The answer of a client to a message."""
-        answer = self.client(Message(content, client + 1, what), self.context(client))
-        if answer.has_error():
-            raise Refused(f"client {client} has failed: {answer.error.reason}")
-        content = answer.content
+    def call_client(self, client: int, message_type: str, content: RecordDict) -> RecordDict:
+        """Passes a message to the ClientApp, and returns the content of its reply."""
+        reply = self.client(Message(content, client + 1, message_type), self.context(client))
+        if reply.has_error():
+            raise Refused(f"client {client} failed: {reply.error.reason}")
+        content = reply.content
         return content
 
 
 class _Grid:
-    """Stands for the clients where a server app asks for them. Only strategies may talk to them."""
+    """The grid passed to the ServerApp, which may only hand it on to a strategy."""
 
     def __getattr__(self, name: str) -> Any:
-        raise Refused(
-            "this server app talks to its clients itself; only those that start a strategy can be run"
+        raise refused(
+            f"the ServerApp uses grid.{name}, but Windlass does not support messaging clients directly",
+            hint="train with FedAvg(...).start(grid, ...)",
         )
 
 
-def _start(app: _App) -> Callable[..., Result]:
-    """What takes the place of `Strategy.start`."""
+def _strategy_start(app: _App) -> Callable[..., Result]:
+    """Returns the replacement for `Strategy.start`."""
 
     def start(
         strategy: Any,
@@ -86,40 +92,43 @@ def _start(app: _App) -> Callable[..., Result]:
         evaluate_fn: Callable[[int, ArrayRecord], MetricRecord | None] | None = None,
     ) -> Result:
         if type(strategy) is not FedAvg:
-            raise Refused(f"the strategy is {type(strategy).__name__}; of Flower's only FedAvg is known here")
+            raise refused(
+                f"the Flower strategy {type(strategy).__name__} is not supported",
+                hint="use FedAvg, which is the only supported strategy",
+            )
         names = list(initial_arrays.keys())
         arrays_key, weight_key = strategy.arrayrecord_key, strategy.weighted_by_key
 
-        def record(parameters: list[Any]) -> ArrayRecord:
+        def to_record(parameters: list[Any]) -> ArrayRecord:
             return ArrayRecord({name: Array(p) for name, p in zip(names, parameters, strict=True)})
 
-        def message(parameters: list[Any], step: int, config: ConfigRecord | None) -> RecordDict:
-            settings = ConfigRecord({**(config or {}), "server-round": step})
-            return RecordDict({arrays_key: record(parameters), strategy.configrecord_key: settings})
+        def to_content(parameters: list[Any], server_round: int, config: ConfigRecord | None) -> RecordDict:
+            settings = ConfigRecord({**(config or {}), "server-round": server_round})
+            return RecordDict({arrays_key: to_record(parameters), strategy.configrecord_key: settings})
 
         def fit(parameters: list[Any], config: dict[str, Any]) -> tuple[list[Any], int, dict[str, Any]]:
-            content = message(parameters, config["round"] + 1, train_config)
-            answer = app.ask(config["client"], "train", content)
-            metrics = dict(next(iter(answer.metric_records.values())))
-            learned = next(iter(answer.array_records.values()))
-            return [learned[name].numpy() for name in names], int(metrics.pop(weight_key)), metrics
+            content = to_content(parameters, config["round"] + 1, train_config)
+            reply = app.call_client(config["client"], "train", content)
+            metrics = dict(next(iter(reply.metric_records.values())))
+            trained = next(iter(reply.array_records.values()))
+            return [trained[name].numpy() for name in names], int(metrics.pop(weight_key)), metrics
 
         evaluations = 0
 
         def evaluate(parameters: list[Any]) -> dict[str, float]:
             nonlocal evaluations
-            found = evaluate_fn(evaluations, record(parameters)) if evaluate_fn else None
+            centralized = evaluate_fn(evaluations, to_record(parameters)) if evaluate_fn else None
             evaluations += 1
-            if found is not None or not strategy.fraction_evaluate:
-                return dict(found or {})
-            content = message(parameters, evaluations, evaluate_config)
-            answers = [app.ask(client, "evaluate", content) for client in range(app.clients)]
-            metrics = [next(iter(answer.metric_records.values())) for answer in answers]
+            if centralized is not None or not strategy.fraction_evaluate:
+                return dict(centralized or {})
+            content = to_content(parameters, evaluations, evaluate_config)
+            replies = [app.call_client(client, "evaluate", content) for client in range(app.clients)]
+            metrics = [next(iter(reply.metric_records.values())) for reply in replies]
             weights = [metric[weight_key] for metric in metrics]
-            others = [n for n, value in metrics[0].items() if n != weight_key and not isinstance(value, list)]
-            return {name: float(np.average([m[name] for m in metrics], weights=weights)) for name in others}
+            keys = [n for n, value in metrics[0].items() if n != weight_key and not isinstance(value, list)]
+            return {key: float(np.average([m[key] for m in metrics], weights=weights)) for key in keys}
 
-        learned = train_clients(
+        final = train_clients(
             fit,
             [initial_arrays[name].numpy() for name in names],
             clients=app.clients,
@@ -129,32 +138,30 @@ def _start(app: _App) -> Callable[..., Result]:
         )
         if rank():
             sys.exit()
-        return Result(arrays=record(learned))
+        return Result(arrays=to_record(final))
 
     return start
 
 
 def main() -> None:
-    """Runs the app that the arguments name."""
+    """Runs the app named on the command line."""
     parser = argparse.ArgumentParser("python -m windlass.flower", description=__doc__.splitlines()[0])
-    parser.add_argument("app", type=Path, help="the folder of the app, with its pyproject.toml")
-    parser.add_argument(
-        "--clients", type=int, default=10, help="how many there are; Flower calls them supernodes"
-    )
-    parser.add_argument("--run-config", default="", help="settings of the app, such as 'num-server-rounds=5'")
-    given = parser.parse_args()
+    parser.add_argument("app", type=Path, help="the app's directory, which contains its pyproject.toml")
+    parser.add_argument("--clients", type=int, default=10, help="number of clients (Flower's SuperNodes)")
+    parser.add_argument("--run-config", default="", help="config overrides, such as 'num-server-rounds=5'")
+    args = parser.parse_args()
     try:
         from flwr.supercore.task_identity import TaskIdentity
 
-        # Newer releases of Flower make no message without it.
+        # Recent Flower releases cannot create a Message until these are set.
         TaskIdentity.task_id = TaskIdentity.run_id = TaskIdentity.node_id = 1
     except ImportError:
         pass
     try:
-        app = _App(given.app.resolve(), given.clients, given.run_config)
+        app = _App(args.app.resolve(), args.clients, args.run_config)
     except Refused as error:
         sys.exit(f"error: {error}")
-    Strategy.start = _start(app)
+    Strategy.start = _strategy_start(app)
     app.server(_Grid(), app.context())
 
 

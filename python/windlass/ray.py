@@ -1,9 +1,7 @@
-"""Trains on the machines of a Ray cluster, which share a folder:
+"""Training on a Ray cluster whose nodes share a directory.
 
-    result = windlass.ray.train(["python", "train.py"], storage_path="/shared/runs", num_workers=4)
-
-Each worker is an actor that runs `windlass join`. Ray starts the actors of a lost machine elsewhere, and they
-take part again.
+Each worker is an actor that runs `windlass join`. If a node fails, Ray restarts its actors on other nodes,
+and they rejoin the run.
 """
 
 import contextlib
@@ -28,18 +26,24 @@ _DIES_WITH_PARENT = 1
 
 @dataclass(frozen=True)
 class Result:
-    """What a training has left: its summary, its folder, and the trained model."""
+    """The outcome of a completed run.
+
+    Attributes:
+        metrics: The contents of the run's `summary.json`.
+        path: The run directory.
+        checkpoint: The final model, a safetensors file.
+    """
 
     metrics: dict[str, Any]
     path: Path
     checkpoint: Path
 
 
-class _Machine:
-    """Runs `windlass join` where Ray has put it."""
+class _Node:
+    """The actor that runs `windlass join` on the node where Ray schedules it."""
 
     def run(self, arguments: Sequence[str], rank: int) -> tuple[int, str]:
-        """The exit code, and the last of what was said."""
+        """Returns the exit code and the end of the output."""
         library = ctypes.CDLL(None)
         done = subprocess.run(
             ["windlass", "join", "--host", ray.util.get_node_ip_address(), *arguments],
@@ -62,34 +66,52 @@ def train(
     resources_per_worker: dict[str, float] | None = None,
     max_failures: int = -1,
 ) -> Result:
-    """Trains this script, or a built-in model without one, with `flags` of `windlass join`.
+    """Trains a script or a built-in model on the Ray cluster, and waits for the run to complete.
 
-    What a run leaves is in the folder `name` of `storage_path`. The same call goes on with a run that was
-    begun.
-    An actor is started again `max_failures` times, or always.
+    Calling it again with the same arguments resumes an interrupted run.
+
+    Args:
+        command: The command that runs your script. Omit it to train a built-in model.
+        storage_path: A directory that all nodes share.
+        num_workers: The number of workers. Each is one actor.
+        name: The name of the run directory inside `storage_path`.
+        flags: Additional flags for `windlass join`.
+        resources_per_worker: The Ray resources for each actor, such as `{"CPU": 4, "GPU": 1}`. The default is
+            one CPU.
+        max_failures: How many times Ray restarts each actor. -1 means no limit.
+
+    Returns:
+        The run's summary, directory and final model.
+
+    Raises:
+        WindlassError: If `windlass join` fails on any node. The message includes the end of its output.
+
+    Example:
+        result = windlass.ray.train(["python", "train.py"], storage_path="/shared/runs", num_workers=4)
+        print(result.metrics["test_accuracy"], result.checkpoint)
     """
     path = Path(storage_path).absolute() / name
     resources = {"CPU": 1.0, **(resources_per_worker or {})}
-    machine = ray.remote(
+    actor_class = ray.remote(
         num_cpus=resources.pop("CPU"),
         num_gpus=resources.pop("GPU", 0.0),
         resources=resources,
         max_restarts=max_failures,
         max_task_retries=max_failures,
         scheduling_strategy="SPREAD",
-    )(_Machine)
+    )(_Node)
     arguments = [str(path), "--workers", str(num_workers), *flags, *(["--", *command] if command else [])]
-    machines = [machine.remote() for _ in range(num_workers)]
+    actors = [actor_class.remote() for _ in range(num_workers)]
     try:
-        running = [m.run.remote(arguments, rank) for rank, m in enumerate(machines)]
+        running = [actor.run.remote(arguments, rank) for rank, actor in enumerate(actors)]
         while running:
-            (ended,), running = ray.wait(running)
-            code, said = ray.get(ended)
+            (finished,), running = ray.wait(running)
+            code, output = ray.get(finished)
             if code:
-                raise WindlassError(f"windlass join has ended with code {code}:\n{said}")
+                raise WindlassError(f"`windlass join` exited with code {code}:\n{output}")
     finally:
-        for m in machines:
+        for actor in actors:
             with contextlib.suppress(ray.exceptions.RayError):
-                ray.kill(m)
+                ray.kill(actor)
     metrics = json.loads((path / "summary.json").read_text())
     return Result(metrics=metrics, path=path, checkpoint=path / "model.safetensors")

@@ -1,7 +1,6 @@
-"""Trains a PyTorch model together with other workers, from the loop that it has."""
+"""Distributed training of a PyTorch model, without changes to its training loop."""
 
 import hashlib
-import sys
 import warnings
 from collections.abc import Callable
 from typing import Any, Literal
@@ -9,31 +8,32 @@ from typing import Any, Literal
 import numpy as np
 import torch
 
-from .._launcher import is_alone, launcher, rank
+from .._errors import refused, warn
+from .._launcher import Launcher, is_alone, launcher, rank, worker_info
 from .._run import Run
-from .._windlass import Refused
-from ._data import deal
+from ._data import partition
 from ._group import Follower, Group
-from ._optim import Settings, on_servers
+from ._optim import USE_LOCAL_OPTIMIZER, Hyperparameters, server_equivalent
 from ._overlap import Overlap, gradient_of
-from ._resume import Bookmark, Moments
+from ._resume import DataCursor, OptimizerSnapshot
 
 __all__ = ["finish", "join"]
 
 
-def _trained(model: torch.nn.Module, buffers: str) -> tuple[dict[str, Any], dict[str, Any]]:
-    """The parameters that are trained, and the buffers that go with them, such as running means."""
-    named = {name: p for name, p in model.named_parameters() if p.requires_grad}
-    # Counters stay with their worker, and so do masks: the change of an infinite value is no number.
-    means = {name: b for name, b in model.named_buffers() if b.is_floating_point() and b.isfinite().all()}
-    return named, means if buffers == "mean" else {}
+def _synced_tensors(model: torch.nn.Module, buffers: str) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Returns the trainable parameters, and the buffers to average, such as BatchNorm statistics."""
+    parameters = {name: p for name, p in model.named_parameters() if p.requires_grad}
+    # Integer counters stay local. So do masks with infinite elements, whose updates would be NaN.
+    floats = {name: b for name, b in model.named_buffers() if b.is_floating_point() and b.isfinite().all()}
+    return parameters, floats if buffers == "mean" else {}
 
 
-class _Shared:
-    """The tensors of a model that are trained together, and the run."""
+class _ModelSync:
+    """Keeps a model's tensors synchronized with the run."""
 
     def __init__(
         self,
+        connection: Launcher,
         model: torch.nn.Module,
         optimizer: torch.optim.Optimizer,
         share: str,
@@ -42,190 +42,210 @@ class _Shared:
         evaluate: Callable[[Any], Any] | None,
         group: Group | None,
     ) -> None:
-        named, means = _trained(model, buffers)
+        named, averaged = _synced_tensors(model, buffers)
         self._frozen = {name: p for name, p in model.named_parameters() if not p.requires_grad}
         self._overlap: Overlap | None = None
-        # The learning rate of a push that has begun during the backward pass.
-        self._rate: float | None = None
+        # The learning rate of a push that started during the backward pass.
+        self._overlapped_lr: float | None = None
         self._group = group
         self._named, self._parameters = named, list(named.values())
         self._has_warned = False
-        self._tensors = [tensor.detach() for tensor in (*self._parameters, *means.values())]
-        found = launcher()
-        is_local = found is not None and (found.every_steps, found.every_seconds) != (None, None)
-        if is_local and share == "gradients":
-            raise Refused("with --every workers share updates, not gradients")
-        server = None if is_local or group or share == "updates" else on_servers(optimizer)
+        self._tensors = [tensor.detach() for tensor in (*self._parameters, *averaged.values())]
+        local_steps = connection.takes_local_steps
+        if local_steps and share == "gradients":
+            raise refused(
+                'share="gradients" cannot be used with `--sync-every`, where workers send updates',
+                hint='remove share="gradients" from join()',
+            )
+        server = None if local_steps or group or share == "updates" else server_equivalent(optimizer)
         if server is None and share == "gradients":
-            raise Refused(
-                f"the servers have no {type(optimizer).__name__} with these settings: share updates"
+            raise refused(
+                f"the servers cannot run {type(optimizer).__name__} with these settings",
+                hint=USE_LOCAL_OPTIMIZER,
             )
         self.has_server_optimizer = server is not None
         options: dict[str, Any] = {"untrained": _digest(list(self._frozen.values()))}
+        # Buffers are averaged, whichever optimizer the servers apply to the parameters.
+        buffer_rules = [{"by": "change"}] * len(averaged)
         if server is not None:
-            name, rules = server
-            strays = [name for name, p in named.items() if id(p) not in rules]
-            if strays:
-                raise Refused(
-                    f"the optimizer has no {strays[0]}: freeze it by requires_grad_(False), or add it"
+            missing = [name for name, p in named.items() if id(p) not in server.rules]
+            if missing:
+                raise refused(
+                    f"{missing[0]} requires a gradient but is not in the optimizer",
+                    hint="add it to the optimizer, or freeze it with requires_grad_(False)",
                 )
-            of = [rules[id(p)] for p in self._parameters]
-            by = [{"by": "optimizer", "rate": rate, "weight_decay": decay} for rate, decay in of]
-            is_one = len(set(of)) == 1 and not means
-            options |= {"optimizer": name, "updates": [] if is_one else by + [{"by": "change"}] * len(means)}
-            self._settings = Settings(optimizer)
-        elif is_local and means:
-            # Running means are averaged, whatever the servers make of the parameters.
-            options["updates"] = [{"by": "optimizer", "rate": 1.0}] * len(named) + [{"by": "change"}] * len(
-                means
-            )
-        arrays = dict(zip((*named, *means), self._arrays(), strict=True))
+            settings = [server.rules[id(p)] for p in self._parameters]
+            rules = [{"by": "optimizer", "rate": ratio, "weight_decay": decay} for ratio, decay in settings]
+            is_uniform = len(set(settings)) == 1 and not averaged
+            options |= {"optimizer": server.spec, "updates": [] if is_uniform else rules + buffer_rules}
+            self._hyperparameters = Hyperparameters(optimizer)
+        elif local_steps and averaged:
+            options["updates"] = [{"by": "optimizer", "rate": 1.0}] * len(named) + buffer_rules
+        arrays = dict(zip((*named, *averaged), self._arrays(), strict=True))
         if evaluate is not None:
             if buffers == "own" and any(b.is_floating_point() for b in model.buffers()):
-                raise Refused('evaluate= needs the running means of the model: leave out buffers="own"')
-            options["evaluate"] = lambda arrays: self._score(model, arrays, evaluate)
+                raise refused(
+                    'evaluate= needs the model\'s buffers, but buffers="own" keeps them on the workers',
+                    hint='remove either buffers="own" or evaluate= from join()',
+                )
+            options["evaluate"] = lambda arrays: self._load_and_evaluate(model, arrays, evaluate)
         self.run = Run(arrays, examples=examples, **options)
-        self._mine = np.empty_like(self.run.values)
-        sizes, shapes = [t.numel() for t in self._tensors], [t.shape for t in self._tensors]
-        parts = [torch.split(torch.from_numpy(flat), sizes) for flat in (self._mine, self.run.values)]
-        self._parts, self._values = ([p.view(s) for p, s in zip(part, shapes, strict=True)] for part in parts)
-        self._is_rounded = any(t.dtype != torch.float32 for t in self._tensors)
-        self._take(self._values)
-        self.run.current, self.run.is_astray = self._arrays, False
+        # The flat buffer that is sent. Both it and the received parameters have one view per tensor.
+        self._local = np.empty_like(self.run.values)
+        self._local_views, self._server_views = self._views(self._local), self._views(self.run.values)
+        self._has_other_dtypes = any(t.dtype != torch.float32 for t in self._tensors)
+        self._load(self._server_views)
+        self.run.current, self.run.needs_initial_sync = self._arrays, False
         if any(tensor.dtype == torch.float64 for tensor in self._tensors):
-            _note("the servers keep float32, so that parameters in float64 lose digits")
-        self.bookmark = Bookmark(self.run.step)
-        self._moments = None if server is not None else Moments(optimizer, self.run.step)
+            warn(
+                "float64 parameters lose precision, because the servers store float32",
+                hint="convert the model with model.float()",
+            )
+        self.cursor = DataCursor(connection, self.run.step)
+        self._snapshot = OptimizerSnapshot(connection, optimizer, self.run.step) if server is None else None
 
     def _arrays(self) -> list[Any]:
         return [tensor.cpu().float().numpy() for tensor in self._tensors]
 
+    def _views(self, flat: Any) -> list[Any]:
+        pieces = torch.split(torch.from_numpy(flat), [tensor.numel() for tensor in self._tensors])
+        return [piece.view(tensor.shape) for piece, tensor in zip(pieces, self._tensors, strict=True)]
+
     @torch.no_grad()
-    def _score(self, model: torch.nn.Module, arrays: list[Any], evaluate: Callable[[Any], Any]) -> Any:
+    def _load_and_evaluate(
+        self, model: torch.nn.Module, arrays: list[Any], evaluate: Callable[[Any], Any]
+    ) -> Any:
         torch._foreach_copy_(self._tensors, [torch.from_numpy(array) for array in arrays])
         return evaluate(model.eval())
 
     @torch.no_grad()
-    def _take(self, values: list[Any]) -> None:
-        torch._foreach_copy_(self._tensors, values)
-        if self._is_rounded and not self.has_server_optimizer and self.run.start is self.run.values:
-            # Else each push would have the rounding of what the model was given.
-            torch._foreach_copy_(self._parts, self._tensors)
-            self.run.start = self._mine.copy()
+    def _load(self, views: list[Any]) -> None:
+        torch._foreach_copy_(self._tensors, views)
+        if self._has_other_dtypes and not self.has_server_optimizer and self.run.base is self.run.values:
+            # Measure the next update from the rounded parameters, so that it excludes the rounding error.
+            torch._foreach_copy_(self._local_views, self._tensors)
+            self.run.base = self._local.copy()
 
     @torch.no_grad()
-    def share(self, examples: int) -> None:
-        """Shares how the local optimizer has changed the values, when that is due."""
+    def share_update(self, examples: int) -> None:
+        """Sends the local optimizer's update if a synchronization is due."""
         is_due = self.run.is_due(examples)
         if is_due:
             self._check_frozen()
-            self.bookmark.keep(self.run.step)
-            torch._foreach_copy_(self._parts, self._tensors)
-            self.run.share_flat(self._mine)
-            self._take(self._parts)
-            if self._moments is not None:
-                self._moments.keep()
+            self.cursor.save(self.run.step)
+            torch._foreach_copy_(self._local_views, self._tensors)
+            self.run.share_flat(self._local)
+            self._load(self._local_views)
+            if self._snapshot is not None:
+                self._snapshot.save_if_due()
         if self._group is not None:
-            self._group.tell(is_due, self.run.is_over)
+            self._group.broadcast_ints(is_due, self.run.is_over)
             if is_due:
-                self._group.spread(self._tensors)
+                self._group.broadcast_tensors(self._tensors)
 
-    def lead(self, found: Any) -> None:
-        """Gives the other processes of this worker their place, and the values to begin with."""
+    def start_followers(self) -> None:
+        """Sends this worker's rank, data position and initial parameters to its other processes."""
         if self._group is not None:
-            self._group.tell(found.rank, found.size, found.seed, self.bookmark.batches, self.bookmark.steps)
-            self._group.spread(self._tensors)
+            self._group.broadcast_ints(*worker_info(), self.cursor.batches, self.cursor.steps)
+            self._group.broadcast_tensors(self._tensors)
 
     @torch.no_grad()
     def finish(self) -> None:
-        """Gives the model the result, when all have done their part."""
+        """Waits for all workers, and loads the final parameters."""
         if self._overlap is not None:
             self._overlap.remove()
-        torch._foreach_copy_(self._parts, self._tensors)
-        self.run.finish_flat(self._mine)
-        torch._foreach_copy_(self._tensors, self._values)
-        self.bookmark.forget()
-        if self._moments is not None:
-            self._moments.forget()
+        torch._foreach_copy_(self._local_views, self._tensors)
+        self.run.finish_flat(self._local)
+        torch._foreach_copy_(self._tensors, self._server_views)
+        self.cursor.delete()
+        if self._snapshot is not None:
+            self._snapshot.delete()
         if self._group is not None:
-            self._group.spread(self._tensors)
+            self._group.broadcast_tensors(self._tensors)
 
     @torch.no_grad()
-    def push(self, examples: int) -> None:
-        """Lets the servers make a step of the gradients."""
-        rate = self._settings.rate()
+    def push_gradients(self, examples: int) -> None:
+        """Sends the gradients to the servers' optimizer, and loads the updated parameters."""
+        lr = self._hyperparameters.current_lr()
         unused = next((name for name, p in self._named.items() if p.grad is None), None)
         if unused and not self._has_warned:
             self._has_warned = True
-            _note(f'{unused} has no gradient; weight decay and momentum move it, unless share="updates"')
-        self.bookmark.keep(self.run.step)
+            warn(
+                f"{unused} has no gradient, but the servers still apply weight decay and momentum to it",
+                hint=f"to skip it as PyTorch does, {USE_LOCAL_OPTIMIZER}",
+            )
+        self.cursor.save(self.run.step)
         self._check_frozen()
         if self._overlap is None:
-            changes = self._changes_of_means()
-            pieces = [piece.numpy().ravel() for piece in (*map(gradient_of, self._parameters), *changes)]
+            deltas = self._buffer_deltas()
+            pieces = [piece.numpy().ravel() for piece in (*map(gradient_of, self._parameters), *deltas)]
         else:
-            self._begin_overlapped(rate)
+            self._begin_overlapped_push(lr)
             self._overlap.complete()
-            pieces, self._rate = [self._mine], None
-        self.run.push_flat(pieces, examples, rate=rate)
-        self._take(self._values)
+            pieces, self._overlapped_lr = [self._local], None
+        self.run.push_flat(pieces, examples, lr=lr)
+        self._load(self._server_views)
 
-    def overlap(self, examples: Callable[[], int]) -> None:
-        """From now on gradients leave during the backward pass."""
+    def enable_overlap(self, examples: Callable[[], int]) -> None:
+        """Starts sending gradients during the backward pass."""
 
         def send_from(parameter: int) -> None:
-            rate = self._settings.rate()
-            self._begin_overlapped(rate)
-            self.run.push_from(parameter, self._mine, examples(), rate)
+            lr = self._hyperparameters.current_lr()
+            self._begin_overlapped_push(lr)
+            self.run.push_from(parameter, self._local, examples(), lr)
 
-        self._overlap = Overlap(self._named, self._parts, send_from)
+        self._overlap = Overlap(self._named, self._local_views, send_from)
 
-    def _begin_overlapped(self, rate: float) -> None:
-        if self._rate is None:
-            # Running means are the last variables, and so the first to leave.
-            self._changes_of_means()
-            self._rate = rate
-        elif self._rate != rate:
-            raise Refused(
-                "with overlap=True the rate is that at backward(): change it after optimizer.step()"
+    def _begin_overlapped_push(self, lr: float) -> None:
+        if self._overlapped_lr is None:
+            # Buffers are the last variables, so they are sent first.
+            self._buffer_deltas()
+            self._overlapped_lr = lr
+        elif self._overlapped_lr != lr:
+            raise refused(
+                "the learning rate changed between backward() and optimizer.step()",
+                hint="change it after optimizer.step(), or remove overlap=True",
             )
 
-    def _changes_of_means(self) -> list[Any]:
-        """Writes how the running means have changed into their parts of the push, and returns these."""
-        count = len(self._parameters)
-        means = zip(self._tensors[count:], self._values[count:], self._parts[count:], strict=True)
-        return [part.copy_(value - mean.cpu()) for mean, value, part in means]
+    def _buffer_deltas(self) -> list[Any]:
+        """Writes the change in each averaged buffer into the push, and returns those views."""
+        first = len(self._parameters)
+        rows = zip(self._tensors[first:], self._server_views[first:], self._local_views[first:], strict=True)
+        return [view.copy_(received - buffer.cpu()) for buffer, received, view in rows]
 
     def _check_frozen(self) -> None:
         for name, parameter in self._frozen.items():
             if parameter.requires_grad:
-                raise Refused(f"{name} was frozen at join(), so that it is not shared: unfreeze it before")
+                raise refused(
+                    f"{name} was frozen at join(), so it is not synchronized and cannot be trained",
+                    hint="unfreeze it before join()",
+                )
 
 
 def _digest(tensors: list[Any]) -> str:
-    """What tells whether workers have the same values; empty if there are none."""
+    """Returns a hash with which workers compare their frozen parameters, or "" if there are none."""
     digest = hashlib.blake2b(digest_size=8)
     for tensor in tensors:
-        # A single value has no dimension that could be seen as bytes.
+        # A 0-dimensional tensor cannot be viewed as bytes without the reshape.
         digest.update(tensor.detach().cpu().reshape(-1).view(torch.uint8).numpy().tobytes())
     return digest.hexdigest() if tensors else ""
 
 
-def _note(sentence: str) -> None:
-    print(f"note: {sentence}", file=sys.stderr)
-
-
-def _catch_up(optimizer: torch.optim.Optimizer, scheduler: Any, steps: int) -> None:
-    """Takes a scheduler past the steps that were made before this script was started."""
+def _fast_forward(optimizer: torch.optim.Optimizer, scheduler: Any, steps: int) -> None:
+    """Advances the scheduler past the steps that were completed before a restart."""
     if scheduler is not None:
-        with warnings.catch_warnings(action="ignore", category=UserWarning):  # of steps without the optimizer
+        # PyTorch warns when a scheduler steps before its optimizer.
+        with warnings.catch_warnings(action="ignore", category=UserWarning):
             for _ in range(steps):
                 scheduler.step()
     elif steps and "initial_lr" in optimizer.param_groups[0]:
-        _note(f"{steps} steps are left out; a scheduler that steps with each needs join(scheduler=...)")
+        warn(
+            f"resuming after {steps} steps without advancing the learning rate scheduler",
+            hint="if the scheduler steps after every batch, pass it to join() as scheduler=",
+        )
 
 
-_shared: _Shared | Follower | None = None
+_joined: _ModelSync | Follower | None = None
 
 
 def join(
@@ -239,75 +259,120 @@ def join(
     scheduler: Any = None,
     overlap: bool = False,
 ) -> Any:
-    """Trains the model together with the other workers: each `optimizer.step()` shares what was learned.
+    """Joins the run. After this call, `optimizer.step()` synchronizes the model with the other workers.
 
-    Returns the loader with this worker's part of the data. The model begins with the values of worker 0. If
-    the servers have the optimizer, workers push gradients, and else how their own optimizers have changed the
-    values; `share` chooses. With `buffers="own"` running means and the like stay with their worker.
-    `evaluate(model)` returns an accuracy, or numbers by name. Another process calls it during the training.
-    A `scheduler` that steps with the optimizer goes on where it was when the script is started again.
-    With `overlap` gradients leave during `backward()`; they must not be accumulated, clipped or scaled then.
+    Call it once, before the training loop. It loads the run's parameters into the model; a new run starts
+    from those of rank 0. Without the launcher, it returns `loader` and changes nothing.
+
+    Args:
+        model: The model to train. Frozen parameters are not synchronized, so they must be identical on every
+            worker.
+        optimizer: The model's optimizer.
+        loader: The training `DataLoader`, or another iterable of batches, over the whole dataset.
+        share: What workers send. With `"gradients"`, the servers run the optimizer, which must be SGD,
+            Adagrad, RMSprop, Adam or AdamW. With `"updates"`, each worker runs its own optimizer and sends
+            the change in its parameters. `"auto"` sends gradients when possible.
+        buffers: `"mean"` averages floating-point buffers, such as BatchNorm statistics, across workers.
+            `"own"` keeps them local.
+        evaluate: A function that takes the model and returns an accuracy or a dict of metrics. A separate
+            process calls it during training, in eval mode and with gradients disabled.
+        scheduler: A learning rate scheduler that steps after every optimizer step. After a restart or
+            resume, it is advanced past the completed steps.
+        overlap: Whether to send each gradient as soon as `backward()` computes it. This applies only when
+            workers send gradients, which then must not be accumulated, clipped or scaled.
+
+    Returns:
+        A loader that yields this worker's data partition, or None if `loader` is None. After a restart or
+        resume, it skips the completed batches.
+
+    Raises:
+        Refused: If the model differs between workers, the script has already joined, the mode is federated,
+            or the arguments conflict with each other or with the launcher's flags.
+        RunEnded: If the servers cannot be reached. `optimizer.step()` also raises it if the run fails.
+
+    Example:
+        loader = windlass.torch.join(model, optimizer, loader)
+        for x, y in loader:
+            optimizer.zero_grad()
+            loss_fn(model(x), y).backward()
+            optimizer.step()
+        windlass.torch.finish(model)
     """
-    global _shared
+    global _joined
     if is_alone():
         return loader
-    group = Group.found()
-    if group is not None and not group.leads:
-        named, means = _trained(model, buffers)
-        _shared = follower = Follower(
-            group, [t.detach() for t in (*named.values(), *means.values())], optimizer
-        )
-        _catch_up(optimizer, scheduler, follower.steps)
-        return None if loader is None else deal(loader).join(follower, follower.batches)
-    found = launcher()
+    group = Group.current()
+    if group is not None and not group.is_leader:
+        named, averaged = _synced_tensors(model, buffers)
+        tensors = [tensor.detach() for tensor in (*named.values(), *averaged.values())]
+        _joined = follower = Follower(group, tensors, optimizer)
+        _fast_forward(optimizer, scheduler, follower.steps)
+        return None if loader is None else partition(loader).attach(follower, follower.batches)
+    connection = launcher()
+    assert connection is not None
     if group is not None:
-        group.tell(found is not None and found.is_evaluator)
-    data: Any = getattr(loader, "dataset", None)
-    examples = len(data) if hasattr(data, "__len__") else 0
-    _shared = shared = _Shared(model, optimizer, share, buffers, examples, evaluate, group)
-    shared.lead(found)
-    bookmark = shared.bookmark
-    _catch_up(optimizer, scheduler, bookmark.steps)
-    mine = None if loader is None else deal(loader).join(shared.run, bookmark.batches)
+        group.broadcast_ints(connection.is_evaluator)
+    dataset: Any = getattr(loader, "dataset", None)
+    examples = len(dataset) if hasattr(dataset, "__len__") else 0
+    _joined = sync = _ModelSync(connection, model, optimizer, share, buffers, examples, evaluate, group)
+    sync.start_followers()
+    cursor = sync.cursor
+    _fast_forward(optimizer, scheduler, cursor.steps)
+    partitioned = None if loader is None else partition(loader).attach(sync.run, cursor.batches)
 
-    def given() -> int:
-        return 1 if mine is None else max(mine.given, 1)
+    def examples_in_step() -> int:
+        return 1 if partitioned is None else max(partitioned.examples_since_step, 1)
 
     def count_step() -> int:
-        """Returns the examples of the step."""
-        examples = given()
-        bookmark.steps += 1
-        if mine is not None:
-            bookmark.batches, mine.given = mine.batches, 0
+        """Advances the cursor, and returns the number of examples in the step."""
+        examples = examples_in_step()
+        cursor.steps += 1
+        if partitioned is not None:
+            cursor.batches, partitioned.examples_since_step = partitioned.batches, 0
         return examples
 
-    if not shared.has_server_optimizer:
-        optimizer.register_step_post_hook(lambda *_: shared.share(count_step()))
-        return mine
+    if not sync.has_server_optimizer:
+        optimizer.register_step_post_hook(lambda *_: sync.share_update(count_step()))
+        return partitioned
 
     if overlap:
-        shared.overlap(given)
+        sync.enable_overlap(examples_in_step)
 
     def step(closure: Callable[[], Any] | None = None) -> Any:
         loss = None
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
-        shared.push(count_step())
-        # Schedulers ask whether there was a step.
+        sync.push_gradients(count_step())
+        # Schedulers check this flag to see whether the optimizer has stepped.
         optimizer._opt_called = True  # type: ignore[attr-defined]
         return loss
 
-    # Else schedulers would wrap it to learn that, which they can only do with a method.
+    # Otherwise a scheduler would try to wrap step() to set that flag, which works only on a bound method.
     step._wrapped_by_lr_sched = True  # type: ignore[attr-defined]
-    # A GradScaler would leave it to a fused optimizer to unscale the gradients.
+    # Otherwise GradScaler would rely on a fused optimizer to unscale the gradients.
     optimizer._step_supports_amp_scaling = False  # type: ignore[attr-defined]
     optimizer.step = step  # type: ignore[method-assign]
-    return mine
+    return partitioned
 
 
 def finish(model: torch.nn.Module) -> bool:
-    """Waits for the other workers, and gives the model the result. True in one worker, which may save it."""
-    if _shared is not None:
-        _shared.finish()
-    return rank() == 0 and not isinstance(_shared, Follower)
+    """Waits for all workers to finish training, and loads the final parameters on every worker.
+
+    Args:
+        model: The model that was passed to `join`.
+
+    Returns:
+        True on rank 0 and without the launcher, so that exactly one process saves the model.
+
+    Raises:
+        Refused: If `overlap=True` and the last `backward()` was not followed by `optimizer.step()`.
+        RunEnded: If the run has failed or the servers cannot be reached.
+
+    Example:
+        if windlass.torch.finish(model):
+            torch.save(model.state_dict(), "model.pt")
+    """
+    if _joined is not None:
+        _joined.finish()
+    return rank() == 0 and not isinstance(_joined, Follower)

@@ -1,4 +1,4 @@
-"""Gives each worker its part of the data, dealt anew for each pass."""
+"""Gives each worker its data partition, reshuffled every epoch."""
 
 import itertools
 from collections.abc import Iterator, Mapping
@@ -10,18 +10,33 @@ from torch.utils.data import DataLoader, IterableDataset, RandomSampler, Sampler
 
 from .._launcher import rank, seed, size
 
+# The DataLoader arguments that a partitioned copy takes from the original.
+_COPIED_OPTIONS = (
+    "batch_size",
+    "num_workers",
+    "collate_fn",
+    "pin_memory",
+    "drop_last",
+    "timeout",
+    "worker_init_fn",
+    "multiprocessing_context",
+    "generator",
+    "prefetch_factor",
+    "persistent_workers",
+)
 
-class Progress(Protocol):
-    """Whether a run is over, for the loaders in it."""
+
+class RunStatus(Protocol):
+    """Lets a loader stop when the run ends."""
 
     is_over: bool
 
 
-class _Part(Sampler[int]):
-    """The examples of this worker, dealt anew for each pass over the data."""
+class _PartitionSampler(Sampler[int]):
+    """Yields the indices of this worker's examples. The next epoch omits the first `skip` of them."""
 
     def __init__(self, length: int, shuffle: bool) -> None:
-        self._length, self._shuffle, self._pass, self.skipped = length, shuffle, 0, 0
+        self._length, self._shuffle, self._epoch, self.skip = length, shuffle, 0, 0
 
     def __len__(self) -> int:
         return len(range(rank(), self._length, size()))
@@ -29,89 +44,85 @@ class _Part(Sampler[int]):
     def __iter__(self) -> Iterator[int]:
         order = np.arange(self._length)
         if self._shuffle:
-            order = np.random.default_rng((seed(), self._pass)).permutation(self._length)
-        self._pass += 1
-        mine: list[int] = order[rank() :: size()].tolist()
-        skipped, self.skipped = self.skipped, 0
-        return iter(mine[skipped:])
+            order = np.random.default_rng((seed(), self._epoch)).permutation(self._length)
+        self._epoch += 1
+        indices: list[int] = order[rank() :: size()].tolist()
+        skip, self.skip = self.skip, 0
+        return iter(indices[skip:])
 
 
-class PartLoader:
-    """The batches of this worker. Counts the batches and examples that it gives."""
+class PartitionedLoader:
+    """Yields this worker's batches, and counts the batches and examples."""
 
-    def __init__(self, loader: Any, part: _Part | None) -> None:
-        self._loader, self._part = loader, part
-        self._run: Progress | None = None
-        # The batches that an earlier life of this worker has done, or the run before it was resumed.
-        self._done = 0
+    def __init__(self, loader: Any, sampler: _PartitionSampler | None) -> None:
+        self._loader, self._sampler = loader, sampler
+        self._run: RunStatus | None = None
+        self._batches_to_skip = 0
         self.batches = 0
-        # Examples since the last optimizer step.
-        self.given = 0
+        self.examples_since_step = 0
 
-    def join(self, run: Progress, done: int) -> "PartLoader":
-        """Ends with this run, and leaves out so many batches that are done."""
-        self._run, self._done = run, done
-        self.batches += done
+    def attach(self, run: RunStatus, completed_batches: int) -> "PartitionedLoader":
+        """Makes the loader stop when `run` ends, and skip the batches completed before a restart."""
+        self._run, self._batches_to_skip = run, completed_batches
+        self.batches += completed_batches
         return self
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loader, name)
 
     def __len__(self) -> int:
-        return len(self._loader) if self._part else len(range(rank(), len(self._loader), size()))
+        return len(self._loader) if self._sampler else len(range(rank(), len(self._loader), size()))
 
-    def _batches(self) -> Iterator[Any]:
-        if self._part is None:
-            # Whoever has an order of its own goes through all of it, and each worker takes every n-th batch.
+    def _start_epoch(self) -> Iterator[Any]:
+        if self._sampler is None:
+            # With a custom order, every worker iterates over the whole loader and takes every n-th batch.
             return itertools.islice(self._loader, rank(), None, size())
-        done, self._done = self._done, max(self._done - len(self), 0)
-        self._part.skipped = min(done, len(self)) * (self._loader.batch_size or 1)
+        skip, self._batches_to_skip = self._batches_to_skip, max(self._batches_to_skip - len(self), 0)
+        self._sampler.skip = min(skip, len(self)) * (self._loader.batch_size or 1)
         batches: Iterator[Any] = iter(self._loader)
         return batches
 
     def __iter__(self) -> Iterator[Any]:
-        for batch in self._batches():
+        for batch in self._start_epoch():
             if self._run is not None and self._run.is_over:
                 return
-            if self._part is None and self._done:
-                self._done -= 1
+            if self._sampler is None and self._batches_to_skip:
+                self._batches_to_skip -= 1
                 continue
             self.batches += 1
-            self.given += _examples(batch)
+            self.examples_since_step += _batch_size(batch)
             yield batch
 
 
-def _examples(batch: Any) -> int:
-    """The number of examples in a batch: the length of the first tensor in it."""
+def _batch_size(batch: Any) -> int:
+    """Returns the length of the first tensor in a batch."""
     if isinstance(batch, torch.Tensor):
         return len(batch) if batch.dim() else 1
     if isinstance(batch, Mapping):
         batch = list(batch.values())
-    return _examples(batch[0]) if isinstance(batch, (list, tuple)) and batch else 1
+    return _batch_size(batch[0]) if isinstance(batch, (list, tuple)) and batch else 1
 
 
-def _is_plain(loader: Any) -> bool:
-    """Whether a loader goes through all of its data, in order or shuffled."""
+def _has_default_sampler(loader: Any) -> bool:
+    """Whether `loader` is a DataLoader that covers its whole dataset, in order or shuffled."""
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
         return False
     sampler: Any = loader.sampler
-    is_usual = loader.batch_size is not None and type(sampler) in (RandomSampler, SequentialSampler)
-    return is_usual and len(sampler) == len(sampler.data_source)
+    is_default = loader.batch_size is not None and type(sampler) in (RandomSampler, SequentialSampler)
+    return is_default and len(sampler) == len(sampler.data_source)
 
 
-def is_part(loader: DataLoader[Any]) -> bool:
-    """Whether this loader has the examples of this worker alone."""
-    return isinstance(loader.sampler, _Part)
+def is_partitioned(loader: DataLoader[Any]) -> bool:
+    """Whether `loader` already yields only this worker's examples."""
+    return isinstance(loader.sampler, _PartitionSampler)
 
 
-def deal(loader: Any) -> PartLoader:
-    """A loader with the examples of this worker alone."""
-    if isinstance(loader, PartLoader):
+def partition(loader: Any) -> PartitionedLoader:
+    """Returns a loader that yields only this worker's examples."""
+    if isinstance(loader, PartitionedLoader):
         return loader
-    if not _is_plain(loader):
-        return PartLoader(loader, None)
-    part = _Part(len(loader.dataset), type(loader.sampler) is RandomSampler)
-    same = ("num_workers", "collate_fn", "pin_memory", "drop_last", "timeout", "worker_init_fn")
-    more = ("multiprocessing_context", "generator", "prefetch_factor", "persistent_workers")
-    options = {name: getattr(loader, name) for name in same + more}
-    return PartLoader(DataLoader(loader.dataset, batch_size=loader.batch_size, sampler=part, **options), part)
+    if not _has_default_sampler(loader):
+        return PartitionedLoader(loader, None)
+    sampler = _PartitionSampler(len(loader.dataset), type(loader.sampler) is RandomSampler)
+    options = {name: getattr(loader, name) for name in _COPIED_OPTIONS}
+    return PartitionedLoader(DataLoader(loader.dataset, sampler=sampler, **options), sampler)

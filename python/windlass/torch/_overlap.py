@@ -1,4 +1,4 @@
-"""Sends the gradients of a PyTorch model while the backward pass is still computing others."""
+"""Overlaps communication with computation by sending gradients during the backward pass."""
 
 import functools
 from collections.abc import Callable
@@ -7,61 +7,62 @@ from typing import Any
 import numpy as np
 import torch
 
-from .._windlass import Refused
+from .._errors import refused
 
-_WAY_OUT = "leave out overlap=True, which sends each gradient as backward() makes it"
+_HINT = "remove overlap=True, which sends each gradient as soon as backward() computes it"
 
 
 class Overlap:
-    """Copies each gradient into its part of a push as soon as it is made.
+    """Copies each gradient into the push buffer as soon as it is computed.
 
-    A push goes from the last parameter to the first. `send_from` is called with the number of a parameter
-    when its gradient and all later ones are there.
+    A push runs from the last parameter to the first. `send_from` is called with a parameter's index once its
+    gradient and the gradients of all later parameters are ready.
     """
 
-    def __init__(self, named: dict[str, Any], parts: list[Any], send_from: Callable[[int], None]) -> None:
-        self._named, self._parts, self._send_from = list(named.items()), parts, send_from
-        self._made: set[int] = set()
-        self._first = len(named)
-        # The first step only shows whether the script leaves its gradients alone.
-        self._is_tried = False
+    def __init__(self, named: dict[str, Any], views: list[Any], send_from: Callable[[int], None]) -> None:
+        self._named, self._views, self._send_from = list(named.items()), views, send_from
+        self._ready: set[int] = set()
+        # All gradients from this index onward are ready.
+        self._ready_from = len(named)
+        # The first step sends nothing early. It only checks that the script does not modify its gradients.
+        self._is_first_step = True
         self._hooks = [
-            parameter.register_post_accumulate_grad_hook(functools.partial(self._take, index))
+            parameter.register_post_accumulate_grad_hook(functools.partial(self._on_gradient, index))
             for index, parameter in enumerate(named.values())
         ]
 
-    def _take(self, index: int, parameter: Any) -> None:
-        if index in self._made:
-            raise Refused(
-                f"{self._named[index][0]} got a second gradient before optimizer.step(): {_WAY_OUT}"
-            )
-        self._parts[index].copy_(gradient_of(parameter))
-        self._made.add(index)
-        while self._first - 1 in self._made:
-            self._first -= 1
-        if self._is_tried and self._first <= index:
-            self._send_from(self._first)
+    def _on_gradient(self, index: int, parameter: Any) -> None:
+        if index in self._ready:
+            name, _ = self._named[index]
+            raise refused(f"{name} received a second gradient before optimizer.step()", hint=_HINT)
+        self._views[index].copy_(gradient_of(parameter))
+        self._ready.add(index)
+        while self._ready_from - 1 in self._ready:
+            self._ready_from -= 1
+        if not self._is_first_step and self._ready_from <= index:
+            self._send_from(self._ready_from)
 
     def complete(self) -> None:
-        """Fills the parts that backward() has left out, and checks that no other gradient has changed."""
+        """Fills in the gradients that backward() skipped, and checks that the others are unmodified."""
         for index, (name, parameter) in enumerate(self._named):
-            part, now = self._parts[index], gradient_of(parameter)
-            if index not in self._made:
-                part.copy_(now)
-            elif not np.array_equal(part.numpy().view(np.int32), now.numpy().view(np.int32)):
-                raise Refused(
-                    f"the gradient of {name} was changed after backward(), as by clipping: {_WAY_OUT}"
+            view, gradient = self._views[index], gradient_of(parameter)
+            if index not in self._ready:
+                view.copy_(gradient)
+            elif not np.array_equal(view.numpy().view(np.int32), gradient.numpy().view(np.int32)):
+                raise refused(
+                    f"the gradient of {name} was modified after backward(), for example by clipping",
+                    hint=_HINT,
                 )
-        self._made, self._first, self._is_tried = set(), len(self._named), True
+        self._ready, self._ready_from, self._is_first_step = set(), len(self._named), False
 
     def remove(self) -> None:
-        """Leaves later backward passes alone."""
+        """Removes the gradient hooks."""
         for hook in self._hooks:
             hook.remove()
 
 
 def gradient_of(parameter: Any) -> Any:
-    """A parameter's gradient as dense float32 in main memory, without a copy if it is that already."""
+    """Returns a parameter's gradient as a dense float32 CPU tensor, copying it only if necessary."""
     if parameter.grad is None:
         return torch.zeros(parameter.shape, dtype=torch.float32, device="cpu")
     return parameter.grad.detach().to_dense().to("cpu", torch.float32)
