@@ -4,6 +4,7 @@ A script joins the run with `windlass.torch.join`, `windlass.keras.Share`, `wind
 from any other library, `windlass.join`. Without the launcher, the same script runs as a single process.
 """
 
+import importlib.metadata
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -13,7 +14,7 @@ from numpy.typing import ArrayLike
 from . import _launcher
 from ._clients import train_clients
 from ._errors import refused
-from ._launcher import is_alone, rank, seed, size
+from ._launcher import is_alone, rank, seed, size, world_size
 from ._notebook import load_ipython_extension
 from ._run import Run, log
 from ._windlass import Refused, RunEnded, WindlassError
@@ -31,7 +32,14 @@ __all__ = [
     "shard",
     "size",
     "train_clients",
+    "world_size",
 ]
+
+try:
+    __version__ = importlib.metadata.version("windlass-ps")
+except importlib.metadata.PackageNotFoundError:
+    # The package was imported from a source tree that is not installed.
+    __version__ = "0+unknown"
 
 
 def join(
@@ -99,8 +107,8 @@ def shard(*arrays: Any) -> Any:
             hint="pass arrays with one row per example, or shard each dataset in a separate call",
         )
     _launcher.epoch_examples = length
-    if size() > 1:
+    if world_size() > 1:
         # Shuffle first: a fixed stride would give workers different classes if the data is periodic.
-        rows = np.sort(np.random.default_rng(seed()).permutation(length)[rank() :: size()])
+        rows = np.sort(np.random.default_rng(seed()).permutation(length)[rank() :: world_size()])
         arrays = tuple(array[rows] for array in arrays)
     return arrays if len(arrays) > 1 else arrays[0]

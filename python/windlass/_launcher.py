@@ -153,7 +153,7 @@ def rank() -> int:
     """Returns the index of this worker.
 
     Returns:
-        A number from 0 to `size() - 1`. It is 0 without the launcher, and in the evaluator process.
+        A number from 0 to `world_size() - 1`. It is 0 without the launcher, and in the evaluator process.
 
     Raises:
         WindlassError: If the launcher that started the script has exited.
@@ -165,7 +165,7 @@ def rank() -> int:
     return worker_info().rank
 
 
-def size() -> int:
+def world_size() -> int:
     """Returns the number of workers that the run started with.
 
     Returns:
@@ -175,9 +175,14 @@ def size() -> int:
         WindlassError: If the launcher that started the script has exited.
 
     Example:
-        files = all_files[windlass.rank() :: windlass.size()]
+        files = all_files[windlass.rank() :: windlass.world_size()]
     """
     return worker_info().size
+
+
+def size() -> int:
+    """An alias of `world_size`."""
+    return world_size()
 
 
 def is_alone() -> bool:

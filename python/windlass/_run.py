@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from . import _exit
-from ._errors import refused
+from ._errors import refused, with_hint
 from ._launcher import launcher
 from ._windlass import Client, WindlassError
 
@@ -251,7 +251,13 @@ class Run:
             print(f"error: {error}", file=sys.stderr)
 
     def push(
-        self, gradients: Sequence[ArrayLike], examples: int, rate: float, loss: float | None = None
+        self,
+        gradients: Sequence[ArrayLike],
+        examples: int,
+        rate: float | None = None,
+        loss: float | None = None,
+        *,
+        lr: float | None = None,
     ) -> Arrays:
         """Sends gradients to the servers' optimizer, and returns the updated parameters.
 
@@ -260,22 +266,28 @@ class Run:
         Args:
             gradients: The mean gradient of each array, in the order that was passed to `join`.
             examples: The number of examples in the batch, which is the gradient's weight in an average.
-            rate: The learning rate for this step.
+            rate: An alias of `lr`.
             loss: The training loss, for progress reports.
+            lr: The learning rate for this step. Required, unless you pass it as `rate`.
 
         Returns:
             The parameters to compute the next gradients on.
 
         Raises:
+            TypeError: If both `lr` and `rate` are given, or neither.
             RunEnded: If the run has failed or the servers cannot be reached.
 
         Example:
             run = windlass.join({"w": w}, optimizer="adam")
-            (w,) = run.push([grad_w], examples=64, rate=0.001)
+            (w,) = run.push([grad_w], examples=64, lr=0.001)
         """
+        if lr is not None and rate is not None:
+            raise TypeError(with_hint("push() got both lr and its alias rate", hint="pass only lr="))
+        if lr is None and rate is None:
+            raise TypeError(with_hint("push() requires a learning rate", hint="pass lr=, such as lr=0.001"))
         if not self.needs_initial_sync:
             self._layout.pack(gradients, self._delta)
-            self.push_flat([self._delta], examples, loss, rate)
+            self.push_flat([self._delta], examples, loss, rate if lr is None else lr)
         return self.arrays()
 
     def push_flat(

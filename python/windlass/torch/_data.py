@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, Sampler, SequentialSampler
 
-from .._launcher import rank, seed, size
+from .._launcher import rank, seed, world_size
 
 # The DataLoader arguments that a partitioned copy takes from the original.
 _COPIED_OPTIONS = (
@@ -39,14 +39,14 @@ class _PartitionSampler(Sampler[int]):
         self._length, self._shuffle, self._epoch, self.skip = length, shuffle, 0, 0
 
     def __len__(self) -> int:
-        return len(range(rank(), self._length, size()))
+        return len(range(rank(), self._length, world_size()))
 
     def __iter__(self) -> Iterator[int]:
         order = np.arange(self._length)
         if self._shuffle:
             order = np.random.default_rng((seed(), self._epoch)).permutation(self._length)
         self._epoch += 1
-        indices: list[int] = order[rank() :: size()].tolist()
+        indices: list[int] = order[rank() :: world_size()].tolist()
         skip, self.skip = self.skip, 0
         return iter(indices[skip:])
 
@@ -71,12 +71,12 @@ class PartitionedLoader:
         return getattr(self._loader, name)
 
     def __len__(self) -> int:
-        return len(self._loader) if self._sampler else len(range(rank(), len(self._loader), size()))
+        return len(self._loader) if self._sampler else len(range(rank(), len(self._loader), world_size()))
 
     def _start_epoch(self) -> Iterator[Any]:
         if self._sampler is None:
             # With a custom order, every worker iterates over the whole loader and takes every n-th batch.
-            return itertools.islice(self._loader, rank(), None, size())
+            return itertools.islice(self._loader, rank(), None, world_size())
         skip, self._batches_to_skip = self._batches_to_skip, max(self._batches_to_skip - len(self), 0)
         self._sampler.skip = min(skip, len(self)) * (self._loader.batch_size or 1)
         batches: Iterator[Any] = iter(self._loader)
