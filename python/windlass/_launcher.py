@@ -12,11 +12,14 @@ from typing import Any, NamedTuple, NoReturn
 import numpy as np
 from numpy.typing import NDArray
 
+from . import _watchdog
 from ._errors import refused, with_hint
 from ._windlass import Client, Refused, WindlassError
 
 # The environment variable that holds the path of the launcher's socket.
 _SOCKET_VARIABLE = "WINDLASS"
+# How long a script may handle SIGTERM after its launcher has died, before it is killed.
+_GRACE_SECONDS = 3
 
 
 class Launcher:
@@ -34,6 +37,7 @@ class Launcher:
             raise WindlassError(message) from error
         self._stream = self._socket.makefile("rwb")
         hello = self._read()
+        self._start_watchdog()
         self.rank: int = hello["rank"]
         self.size: int = hello["size"]
         self.seed: int = hello["seed"]
@@ -51,6 +55,18 @@ class Launcher:
     def takes_local_steps(self) -> bool:
         """Whether the run uses --sync-every."""
         return self.sync_every_steps is not None or self.sync_every_seconds is not None
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether the launcher has closed the connection, normally because it has exited."""
+        return _watchdog.is_closed(self._socket)
+
+    def _start_watchdog(self) -> None:
+        # The launcher starts each script in a new process group, which also contains a wrapping shell and
+        # DataLoader workers. The write end of the pipe stays open until this process exits.
+        lifeline, _ = os.pipe()
+        _watchdog.start(self._socket, -os.getpgrp(), _GRACE_SECONDS, lifeline)
+        os.close(lifeline)
 
     def _read(self) -> dict[str, Any]:
         line = self._stream.readline()

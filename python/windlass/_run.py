@@ -393,6 +393,10 @@ _active_runs: list[Run] = []
 
 def _finish_at_exit() -> None:
     for run in list(_active_runs):
+        connection = launcher()
+        if connection is not None and connection.is_gone:
+            # Leave like any failed node. Aborting would end the run for the remaining nodes too.
+            return
         try:
             if _exit.failure is None:
                 run.finish()

@@ -5,10 +5,9 @@ and they rejoin the run.
 """
 
 import contextlib
-import ctypes
 import json
 import os
-import signal
+import socket
 import subprocess
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -17,11 +16,13 @@ from typing import Any
 
 import ray
 
+from . import _watchdog
 from ._windlass import WindlassError
 
 __all__ = ["Result", "train"]
 
-_DIES_WITH_PARENT = 1
+# How long `windlass join` may take to save a checkpoint and stop its processes after its actor has died.
+_GRACE_SECONDS = 60
 
 
 @dataclass(frozen=True)
@@ -44,16 +45,19 @@ class _Node:
 
     def run(self, arguments: Sequence[str], rank: int) -> tuple[int, str]:
         """Returns the exit code and the end of the output."""
-        library = ctypes.CDLL(None)
-        done = subprocess.run(
+        process = subprocess.Popen(
             ["windlass", "join", "--host", ray.util.get_node_ip_address(), *arguments],
             env=os.environ | {"WINDLASS_RANK": str(rank)},
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            preexec_fn=lambda: library.prctl(_DIES_WITH_PARENT, signal.SIGTERM),
         )
-        return done.returncode, done.stdout[-4000:]
+        # If this actor is killed, its end of the pair closes, and the watchdog stops the launcher.
+        held, watched = socket.socketpair()
+        with process, held, watched:
+            _watchdog.start(watched, process.pid, _GRACE_SECONDS)
+            output, _ = process.communicate()
+        return process.returncode, output[-4000:]
 
 
 def train(
