@@ -1,5 +1,6 @@
 """The `%%windlass` cell magic, which runs a notebook cell as a training script."""
 
+import atexit
 import shlex
 import shutil
 import signal
@@ -20,29 +21,29 @@ def train_cell(flags: str, cell: str) -> None:
     if program is None:
         problem = f"cannot find the `windlass` program in {installed.parent} or on PATH"
         raise WindlassError(with_hint(problem, hint="install Windlass in the notebook kernel's environment"))
-    with tempfile.TemporaryDirectory() as directory:
-        script = Path(directory, "cell.py")
-        script.write_text(cell)
-        command = [program, "train", *shlex.split(flags), "--", sys.executable, str(script)]
-        # In a separate session, the launcher receives an interrupt only once: from the handler below.
-        with subprocess.Popen(
-            command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True
-        ) as process:
-            assert process.stdout is not None
-            try:
-                _print_lines(process.stdout)
-            except KeyboardInterrupt:
-                process.send_signal(signal.SIGINT)
-                _print_lines(process.stdout)
+    # The script stays until the kernel exits, so that the printed commands to repeat or resume the run work.
+    directory = tempfile.mkdtemp(prefix="windlass-cell-")
+    atexit.register(shutil.rmtree, directory, ignore_errors=True)
+    script = Path(directory, "cell.py")
+    script.write_text(cell)
+    command = [program, "train", *shlex.split(flags), "--", sys.executable, str(script)]
+    # In a separate session, the launcher receives an interrupt only once: from the handler below.
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True
+    ) as process:
+        assert process.stdout is not None
+        try:
+            _print_lines(process.stdout)
+        except KeyboardInterrupt:
+            process.send_signal(signal.SIGINT)
+            _print_lines(process.stdout)
     if process.returncode:
         raise WindlassError(f"`windlass train` exited with code {process.returncode}")
 
 
 def _print_lines(lines: Any) -> None:
     for line in lines:
-        # The script is gone by then.
-        if not line.startswith("Repeat it:"):
-            print(line, end="", flush=True)
+        print(line, end="", flush=True)
 
 
 def load_ipython_extension(ipython: Any) -> None:
