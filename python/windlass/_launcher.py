@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from . import _watchdog
 from ._errors import refused, with_hint
+from ._sources import user_sources
 from ._windlass import Client, Refused, WindlassError
 
 # The environment variable that holds the path of the launcher's socket.
@@ -108,7 +109,9 @@ class Launcher:
                 hint="keep using the first join, or start a new run with `windlass train --init-from RUN`",
             )
         self._has_joined = True
-        self._write({"variables": variables, "untrained": untrained, **options}, values)
+        self._write(
+            {"variables": variables, "untrained": untrained, "sources": user_sources(), **options}, values
+        )
         reply = self._read()
         if "refused" in reply:
             raise Refused(reply["refused"])
