@@ -1,0 +1,228 @@
+"""How `train`, `compare` and `join` report and manage runs of a script."""
+
+import os
+import re
+import sys
+
+import pytest
+from workspace import requires
+
+# Adds STEP to its parameters 20 times, and appends a line to the file `starts` whenever it is started.
+SCRIPT = """
+import time, numpy as np, windlass
+print(file=open("starts", "a"))
+run = windlass.join({{"w": np.zeros(4)}}, examples=100, evaluate={evaluate})
+(w,) = run.arrays()
+for step in range(20):
+    {each_step}
+    (w,) = run.share([w + {step}], examples=10)
+run.finish()
+"""
+
+FEDERATED = """
+import os, time, numpy as np, windlass
+def fit(parameters, config):
+    time.sleep(0 if os.path.exists("resumed") else 2 if config["round"] > 2 else 0.1)
+    return [parameters[0] + 1], 1, {}
+windlass.train_clients(fit, [np.zeros(4)], clients=3, rounds=100)
+"""
+
+
+def script(step=0.01, evaluate="lambda arrays: arrays[0][0]", each_step=""):
+    return SCRIPT.format(step=step, evaluate=evaluate, each_step=each_step)
+
+
+def test_a_script_that_reports_only_a_loss_gets_no_accuracy_or_perplexity(workspace):
+    # The loss is smallest halfway through, so the best model is not the final one.
+    source = script(0.1, "lambda arrays: {'loss': 0.25 + abs(arrays[0][0] - 1)}", "time.sleep(0.1)")
+    done = workspace.train(source, "--workers 1")
+    output = done.stdout + done.stderr
+    assert "perplexity" not in output
+    assert "accuracy" not in output
+    (best,) = [line for line in done.stdout.splitlines() if re.search(r"\bbest\b(?!\.safetensors)", line)]
+    assert "%" not in best
+    assert re.search(r"loss.* 0\.25", best)
+
+
+def tensorboard_events(workspace):
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    return EventAccumulator(str(workspace.path / "run")).Reload()
+
+
+def hyperparameters(workspace):
+    from tensorboard.plugins.hparams import metadata
+
+    content = (
+        tensorboard_events(workspace).SummaryMetadata(metadata.SESSION_START_INFO_TAG).plugin_data.content
+    )
+    hparams = metadata.parse_session_start_info_plugin_data(content).hparams
+    return {name: getattr(value, value.WhichOneof("kind")) for name, value in hparams.items()}
+
+
+@requires("tensorboard")
+def test_tensorboard_shows_no_hyperparameters_that_the_script_chooses(workspace):
+    workspace.train(script(), "--workers 2")
+    shown = hyperparameters(workspace)
+    assert shown["workers"] == 2
+    assert not {"batch", "batch_size", "rate", "lr", "optimizer"} & set(shown)
+
+
+@requires("tensorboard")
+def test_tensorboard_shows_the_outer_optimizer_that_flags_set(workspace):
+    workspace.train(script(), "--workers 2 --sync-every 5 --optimizer nesterov --lr 0.5")
+    shown = hyperparameters(workspace)
+    assert (shown["optimizer"], shown["rate"]) == ("nesterov", 0.5)
+    assert not {"batch", "batch_size"} & set(shown)
+
+
+@requires("tensorboard")
+def test_tensorboard_shows_logged_metrics(workspace):
+    workspace.train(script(each_step="windlass.log(reward=step)"), "--workers 1")
+    rewards = [event.value for event in tensorboard_events(workspace).Scalars("train/reward")]
+    assert rewards == sorted(rewards)
+    assert rewards[-1] == 19
+
+
+def test_an_elastic_run_does_not_suggest_the_built_in_worker(workspace):
+    # The suggestion appears when the launcher sees training in progress, so the run must last a moment.
+    flags = "--workers 1 --membership elastic --workers-max 2"
+    done = workspace.train(script(each_step="time.sleep(0.1)"), flags)
+    assert "windlass-worker" not in done.stdout + done.stderr
+
+
+def compare(workspace, flags, code=0):
+    """Compares modes of script.py, and returns the report's run for each mode."""
+    command = ["windlass", "compare", "--out", "out", "--workers", 2, *flags.split()]
+    workspace.run(*command, "--", sys.executable, "script.py", code=code)
+    assert (workspace.path / "out/report.html").exists()
+    return [mode["runs"][0] for mode in workspace.json("out/report.json")["modes"]]
+
+
+def finished_runs(workspace):
+    return {file.read_text() for file in workspace.path.glob("out/**/summary.json")}
+
+
+def test_compare_reuses_runs_until_the_script_changes(workspace):
+    flags, starts = "--modes sync --no-baselines", workspace.path / "starts"
+    workspace.write(script(step=0.01))
+    (first,) = compare(workspace, flags)
+    assert first["at_end"]["accuracy"] == pytest.approx(0.2, abs=1e-4)
+    before = finished_runs(workspace)
+
+    starts.unlink()
+    workspace.write(script(step=0.01))
+    assert compare(workspace, flags) == [first]
+    assert not starts.exists()
+
+    workspace.write(script(step=0.02))
+    (edited,) = compare(workspace, flags)
+    assert edited["at_end"]["accuracy"] == pytest.approx(0.4, abs=1e-4)
+    assert before < finished_runs(workspace)
+
+
+def test_compare_runs_again_when_an_imported_module_changes(workspace):
+    workspace.write("import settings" + script(step="settings.STEP"))
+    # The two versions differ in length, or Python could reuse bytecode cached within the same second.
+    for step in 0.01, 0.025:
+        workspace.write(f"STEP = {step}", "settings.py")
+        (run,) = compare(workspace, "--modes sync --no-baselines")
+        assert run["at_end"]["accuracy"] == pytest.approx(20 * step, abs=1e-4)
+
+
+def test_compare_keeps_finished_runs_when_a_flag_changes(workspace):
+    workspace.write(script())
+    compare(workspace, "--modes sync --no-baselines")
+    before = finished_runs(workspace)
+    assert before
+    compare(workspace, "--modes sync --no-baselines --push-codec bf16")
+    assert before < finished_runs(workspace)
+
+
+@pytest.mark.parametrize(
+    ("flags", "each_step", "completed"),
+    [
+        # windlass.join raises in a federated mode, before it has described the model.
+        ("--modes fedavg,sync --no-baselines", "", [False, True]),
+        # The second run is the single-worker baseline.
+        ("--modes sync", "assert windlass.size() > 1 or step < 5", [True, False]),
+    ],
+    ids=["before joining", "during training"],
+)
+def test_compare_reports_the_other_modes_when_one_fails(workspace, flags, each_step, completed):
+    workspace.write(script(each_step=each_step))
+    runs = compare(workspace, flags)
+    assert ["failed" not in str(run["outcome"]).lower() for run in runs] == completed
+    assert runs[completed.index(True)]["at_end"]["accuracy"] == pytest.approx(0.2, abs=1e-4)
+
+
+def test_compare_fails_when_no_run_completes(workspace):
+    command = workspace.write("raise ValueError('broken script')")
+    done = workspace.run(*"windlass compare --modes sync,async --workers 1 --".split(), *command, code=5)
+    assert "broken script" in done.stderr
+
+
+def test_join_accepts_a_model_too_small_for_two_servers(workspace):
+    for node in workspace.join(script(evaluate=None)):
+        node.finish()
+    assert workspace.model()["w"] == pytest.approx(0.2, abs=1e-4)
+
+
+def slurm_task(rank):
+    tasks = ["SLURM_NTASKS", "SLURM_STEP_NUM_TASKS", "SLURM_TASKS_PER_NODE", "SLURM_STEP_TASKS_PER_NODE"]
+    job = {"SLURM_JOB_ID": "5", "SLURM_STEP_ID": "0", "SLURM_STEP_NUM_NODES": "1", "SLURM_NODEID": "0"}
+    return job | dict.fromkeys(tasks, "2") | {"SLURM_PROCID": rank, "SLURM_LOCALID": rank}
+
+
+def open_mpi_task(rank):
+    sizes = {"OMPI_COMM_WORLD_SIZE": "2", "OMPI_COMM_WORLD_LOCAL_SIZE": "2"}
+    return sizes | {"OMPI_COMM_WORLD_RANK": rank, "OMPI_COMM_WORLD_LOCAL_RANK": rank}
+
+
+@pytest.mark.parametrize("task", [slurm_task, open_mpi_task])
+def test_join_divides_gpus_and_cores_among_the_tasks_on_a_node(workspace, task):
+    report = (
+        "import os; print('resources', os.environ['CUDA_VISIBLE_DEVICES'], os.environ['OMP_NUM_THREADS'])"
+    )
+    command = [*"windlass join run --host 127.0.0.1 --servers 1 --".split()]
+    command += workspace.write(script(evaluate=None) + report)
+    env = {"CUDA_VISIBLE_DEVICES": "0,1", "OMP_NUM_THREADS": None}
+    for process in [workspace.start(*command, env=env | task(rank)) for rank in "01"]:
+        process.finish()
+    gpus, threads = zip(
+        *(re.search(r"resources (\S+) (\d+)", workspace.log(n)).groups() for n in (0, 1)), strict=True
+    )
+    assert gpus == ("0", "1")
+    assert sum(map(int, threads)) <= max(os.cpu_count(), 2)
+
+
+def interrupt_federation(workspace, flags):
+    """Starts three nodes, and stops them after a few rounds."""
+    nodes = workspace.join(FEDERATED, flags, nodes=3)
+    nodes[0].until(lambda: len(workspace.events("closed")) >= 3)
+    nodes[0].terminate()
+    nodes[0].finish(130)
+    for node in nodes[1:]:
+        node.stop()
+    (workspace.path / "resumed").touch()
+
+
+def test_join_resumes_with_the_same_quorum_command(workspace):
+    flags = "--servers 1 --mode fedavg --hosting fixed --quorum 2"
+    interrupt_federation(workspace, flags)
+    for node in workspace.join(FEDERATED, flags, nodes=3):
+        node.finish()
+    assert workspace.model()["parameter0"] == pytest.approx(100)
+    assert workspace.events("went on")
+
+
+def test_join_rejects_changed_cohort_flags_on_resume(workspace):
+    common = "--servers 1 --mode fedavg --hosting fixed"
+    interrupt_federation(workspace, f"{common} --quorum 2 --cohort 3")
+    for flags, changed in [
+        ("--quorum 2 --cohort 2", "--cohort"),
+        ("--quorum 3 --cohort 3", "--quorum"),
+        ("--quorum 2 --cohort 3 --sampler round-robin", "--sampler"),
+    ]:
+        for node in workspace.join(FEDERATED, f"{common} {flags}", nodes=3):
+            assert changed in node.finish(2).stderr
