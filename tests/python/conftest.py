@@ -6,6 +6,7 @@ pytest tests/python --all    # also the tests marked `slow`
 
 import os
 import shutil
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -19,6 +20,12 @@ os.environ.setdefault("KERAS_BACKEND", "torch")
 os.environ["FLWR_TELEMETRY_ENABLED"] = "0"
 # Tests run in parallel and their models are tiny, so more threads would only compete for cores.
 os.environ["OMP_NUM_THREADS"] = "1"
+
+# Under nohup or in a background shell these signals are ignored, and child processes would inherit that.
+# A handler, unlike SIG_IGN, is reset to the default in a child.
+for number in (signal.SIGINT, signal.SIGHUP):
+    if signal.getsignal(number) == signal.SIG_IGN:
+        signal.signal(number, lambda *_: None)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -1,64 +1,69 @@
-"""Trains small models of PyTorch under `windlass train`, and compares them with the script alone."""
+"""PyTorch scripts under `windlass train`, compared with plain PyTorch."""
 
 import copy
-import os
 import re
-import signal
-import subprocess
 import sys
-import tempfile
-import textwrap
-import unittest
-from pathlib import Path
+from types import SimpleNamespace
 
-import torch
-from safetensors.torch import load_file
-from torch import nn
+import numpy as np
+import pytest
 
-# Trains on examples in their order, and prints the values.
+torch = pytest.importorskip("torch")
+nn = torch.nn
+
 SCRIPT = """
-import torch, windlass, windlass.torch
+import os, pathlib, signal, torch, windlass, windlass.torch
 from torch import nn
 torch.manual_seed(0)
 x = torch.randn(480, 6)
 data = torch.utils.data.TensorDataset(x, (x.sum(1) > 0).long())
-loader = torch.utils.data.DataLoader(data, batch_size=16, shuffle=SHUFFLE, num_workers=1)
-model = nn.Sequential(nn.Linear(6, 8), LAYER, nn.Tanh(), nn.Linear(8, 2))
-optimizer = torch.optim.OPTIMIZER
-loader = windlass.torch.join(model, optimizer, loader, overlap=OVERLAP)
+loader = torch.utils.data.DataLoader(data, batch_size=16, shuffle={shuffle}, num_workers={loader_workers})
+model = nn.Sequential(nn.Linear(6, 8), {layer}, nn.Tanh(), nn.Linear(8, 2))
+optimizer = torch.optim.{optimizer}
+loader = windlass.torch.join(model, optimizer, loader, {options})
 schedule = torch.optim.lr_scheduler.StepLR(optimizer, 1, gamma=0.5)
 for epoch in range(2):
-    for number, (a, b) in enumerate(loader):
+    for batch, (a, b) in enumerate(loader):
         optimizer.zero_grad()
         nn.functional.cross_entropy(model(a), b).backward()
-        BEFORE
+        {before_step}
         optimizer.step()
-        AFTER
+        {after_step}
     schedule.step()
 windlass.torch.finish(model)
-values = torch.cat([v.flatten().float() for v in model.state_dict().values()])
-print("values", " ".join(map(str, values.tolist())))
+state = torch.cat([v.flatten().float() for v in model.state_dict().values()]).tolist()
+print("state", *state)
 """
+DEFAULTS = {
+    "optimizer": "SGD(model.parameters(), lr=0.1)",
+    "layer": "nn.Identity()",
+    "shuffle": False,
+    "loader_workers": 1,
+    "options": "",
+    "before_step": "",
+    "after_step": "",
+}
+TWO_GROUPS = "[{'params': model[0].parameters()}, {'params': model[3].parameters(), 'lr': 0.02}]"
 
-# Trains with the habits that its arguments name, first joined and killed half way, then alone.
-HABITS = """
+# Trains once under Windlass, where it is killed halfway, and once without. Its argument selects a variant.
+RESTARTED = """
 import os, sys, torch, windlass.torch
-def train(joins, has=sys.argv.__contains__):
+def train(joins, variant=sys.argv[1]):
     torch.manual_seed(0)
     loader = torch.utils.data.DataLoader(torch.randn(160, 8), batch_size=4)
-    loader = list(loader) if has("list") else loader
+    loader = list(loader) if variant == "list" else loader
     model = torch.nn.Linear(8, 1)
     model.register_buffer("mask", torch.tensor([0, -torch.inf]))
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9, fused=has("scaled"))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9, fused=variant == "scaled")
     schedule = torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.5)
-    scaler = torch.amp.GradScaler("cpu", enabled=has("scaled"))
+    scaler = torch.amp.GradScaler("cpu", enabled=variant == "scaled")
     if joins:
         loader = windlass.torch.join(model, optimizer, loader, scheduler=schedule)
-    for number, x in enumerate(loader):
-        if number == 22 and not os.path.exists("killed"):
+    for batch, x in enumerate(loader):
+        if batch == 22 and not os.path.exists("killed"):
             open("killed", "w"); os.kill(os.getpid(), 9)
         scaler.scale((model(x) - model.mask.exp().sum()).square().mean()).backward()
-        if number % 4 == 3:
+        if batch % 4 == 3:
             scaler.step(optimizer); scaler.update(); optimizer.zero_grad(); schedule.step()
     if joins:
         windlass.torch.finish(model)
@@ -66,27 +71,31 @@ def train(joins, has=sys.argv.__contains__):
 torch.testing.assert_close(train(True), train(False), atol=1e-6, rtol=0)
 """
 
-# Knows nothing of Windlass, looks at a batch first, and adds 1 in each step.
-UNCHANGED = """
-import torch
-loader = torch.utils.data.DataLoader(torch.ones(22, 1).double())
-next(iter(loader))
-model = torch.nn.Linear(1, 1, bias=False).double()
-torch.nn.init.zeros_(model.weight)
-optimizer = torch.optim.SGD(model.parameters(), lr=1)
-for x in loader:
-    optimizer.zero_grad(); (-model(x)).sum().backward(); optimizer.step()
-"""
+
+def script(**parts):
+    return SCRIPT.format(**{**DEFAULTS, **parts})
 
 
-def diloco(every, rate, momentum):
-    """What two workers learn by the script above, in PyTorch alone (Douillard et al. 2023, algorithm 1)."""
+def train(workspace, flags, run="run", **parts):
+    """Returns the model's flattened state after training under the launcher."""
+    stdout = workspace.train(script(**parts), flags, run=run).stdout
+    return [float(number) for number in re.search(r"^state (.*)$", stdout, re.MULTILINE)[1].split()]
+
+
+def train_without_launcher(**parts):
+    scope = {}
+    exec(script(**parts, loader_workers=0), scope)
+    return scope["state"]
+
+
+def diloco_reference(sync_every, lr, momentum):
+    """Trains the model of SCRIPT with two DiLoCo workers (Douillard et al. 2023, algorithm 1)."""
     torch.manual_seed(0)
     x = torch.randn(480, 6)
     y = (x.sum(1) > 0).long()
     model = nn.Sequential(nn.Linear(6, 8), nn.Identity(), nn.Tanh(), nn.Linear(8, 2))
     shared = [p.detach().clone() for p in model.parameters()]
-    outer = torch.optim.SGD(shared, lr=rate, momentum=momentum, nesterov=True)
+    outer = torch.optim.SGD(shared, lr=lr, momentum=momentum, nesterov=True)
     workers = [copy.deepcopy(model) for _ in range(2)]
     optimizers = [torch.optim.SGD(w.parameters(), lr=0.1, momentum=0.9) for w in workers]
     for step in range(30):
@@ -96,174 +105,152 @@ def diloco(every, rate, momentum):
             optimizer.zero_grad()
             nn.functional.cross_entropy(worker(x[batch]), y[batch]).backward()
             optimizer.step()
-        if (step + 1) % every == 0:
-            for value, *mine in zip(shared, *(w.parameters() for w in workers), strict=True):
-                value.grad = value - torch.stack([m.detach() for m in mine]).mean(0)
+        if (step + 1) % sync_every == 0:
+            for parameter, *replicas in zip(shared, *(w.parameters() for w in workers), strict=True):
+                parameter.grad = parameter - torch.stack([r.detach() for r in replicas]).mean(0)
             outer.step()
             for worker in workers:
-                for mine, value in zip(worker.parameters(), shared, strict=True):
-                    mine.data.copy_(value)
-    return torch.cat([value.flatten() for value in shared]).tolist()
+                for replica, parameter in zip(worker.parameters(), shared, strict=True):
+                    replica.data.copy_(parameter)
+    return torch.cat([parameter.flatten() for parameter in shared]).tolist()
 
 
-class Torch(unittest.TestCase):
-    """Each script runs in a folder of its own."""
-
-    def train(
-        self,
-        *flags,
-        layer="nn.Identity()",
-        overlap=False,
-        shuffle=False,
-        before="pass",
-        after="pass",
-        optimizer,
-    ):
-        """How the script has ended; without flags it runs alone."""
-        words = {
-            "SHUFFLE": str(shuffle),
-            "LAYER": layer,
-            "OVERLAP": str(overlap),
-            "OPTIMIZER": optimizer,
-            "BEFORE": before,
-            "AFTER": after,
-        }
-        script = SCRIPT
-        for word, text in words.items():
-            script = script.replace(word, text)
-        launcher = ["windlass", "train", *flags, "--"] if flags else []
-        with tempfile.TemporaryDirectory() as folder:
-            Path(folder, "script.py").write_text(script)
-            command = [*launcher, sys.executable, "script.py"]
-            return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=100)
-
-    def values(self, *flags, **how):
-        """The values of the trained model."""
-        done = self.train(*flags, **how)
-        self.assertEqual(done.returncode, 0, done.stderr)
-        return [float(value) for value in re.search(r"^values (.*)$", done.stdout, re.MULTILINE)[1].split()]
-
-    def assert_close(self, found, expected, within):
-        self.assertLess(max(abs(a - b) for a, b in zip(found, expected, strict=True)), within)
-
-    def result(self, script, flags, arguments):
-        """The model that the servers have after a script."""
-        with tempfile.TemporaryDirectory() as folder:
-            Path(folder, "script.py").write_text(script)
-            command = [
-                *f"windlass train --run-dir run {flags} --".split(),
-                sys.executable,
-                *arguments.split(),
-            ]
-            done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=100)
-            self.assertEqual(done.returncode, 0, done.stderr)
-            return load_file(Path(folder, "run/model.safetensors"))
-
-    def test_accumulation_schedulers_scalers_and_masks_survive_a_restart(self):
-        for habit in "list", "scaled":
-            self.assertEqual(
-                set(self.result(HABITS, "--workers 1", f"script.py {habit}")), {"weight", "bias"}
-            )
-
-    def test_the_last_steps_of_an_unchanged_script_count(self):
-        result = self.result(
-            UNCHANGED, "--workers 2 --every 5 --optimizer sgd --rate 1", "-m windlass script.py"
-        )
-        self.assertEqual(result["weight"].item(), 11)
-
-    def test_one_worker_trains_as_the_script_alone(self):
-        groups = "[{'params': model[0].parameters()}, {'params': model[3].parameters(), 'lr': 0.02}]"
-        for optimizer in [
-            f"SGD({groups}, lr=0.1, momentum=0.9, nesterov=True)",
-            "Adadelta(model.parameters())",
-        ]:
-            with self.subTest(optimizer=optimizer):
-                alone = self.values(optimizer=optimizer)
-                self.assert_close(self.values("--workers", "1", optimizer=optimizer), alone, 1e-6)
-
-    def test_workers_that_train_by_themselves_do_what_diloco_does(self):
-        optimizer = "SGD(model.parameters(), lr=0.1, momentum=0.9)"
-        flags = ["--workers", "2", "--mode", "diloco", "--push-codec", "f32", "--pull-codec", "f32"]
-        found = self.values(*flags, "--every", "5", optimizer=optimizer)
-        self.assert_close(found, diloco(every=5, rate=0.7, momentum=0.9), 1e-5)
-
-    def test_processes_of_torchrun_are_one_worker(self):
-        script = """
-        import torch, torch.distributed as dist, windlass.torch
-        dist.init_process_group("gloo")
-        torch.manual_seed(dist.get_rank())
-        x = torch.randn(480, 6)
-        data = torch.utils.data.TensorDataset(x, x.sum(1, keepdim=True))
-        sampler = torch.utils.data.distributed.DistributedSampler(data)
-        loader = torch.utils.data.DataLoader(data, batch_size=8, sampler=sampler)
-        model = torch.nn.Linear(6, 1)
-        model = torch.nn.parallel.DistributedDataParallel(model)
-        optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
-        loader = windlass.torch.join(model, optimizer, loader)
-        for epoch in range(4):
-            for a, b in loader:
-                optimizer.zero_grad()
-                (model(a) - b).square().mean().backward()
-                optimizer.step()
-        saves = windlass.torch.finish(model)
-        values = torch.cat([v.detach().flatten() for v in model.parameters()])
-        others = [torch.empty_like(values) for _ in range(2)]
-        dist.all_gather(others, values)
-        assert torch.equal(*others)
-        assert saves == (dist.get_rank() == 0 and windlass.rank() == 0)
-        if saves: print("error", (values - torch.tensor([1.0] * 6 + [0])).abs().max().item())
-        dist.destroy_process_group()
-        """
-        run = [
-            sys.executable,
-            "-m",
-            "torch.distributed.run",
-            "--standalone",
-            "--nproc-per-node=2",
-            "script.py",
-        ]
-        with tempfile.TemporaryDirectory() as folder:
-            Path(folder, "script.py").write_text(textwrap.dedent(script))
-            train = ["windlass", "train", "--workers", "2", "--every", "5", "--", *run]
-            done = subprocess.run(train, cwd=folder, capture_output=True, text=True, timeout=100)
-        self.assertEqual(done.returncode, 0, done.stderr)
-        self.assertLess(float(re.search(r"^error (\S+)$", done.stdout, re.MULTILINE)[1]), 0.3)
-
-    def test_running_means_are_shared_and_overlap_changes_no_bit(self):
-        how = {"optimizer": "SGD(model.parameters(), lr=0.1)", "layer": "nn.BatchNorm1d(8)"}
-        shared = self.values("--workers", "1", **how)
-        self.assert_close(shared, self.values(**how), 1e-6)
-        overlapped = self.values("--workers", "1", overlap=True, before="windlass.log(n=number)", **how)
-        self.assertEqual(overlapped, shared)
-
-    def test_what_would_train_another_model_is_refused_by_name(self):
-        clip = "if number == 3: nn.utils.clip_grad_norm_(model.parameters(), 0.001)"
-        for how, sentence in [
-            ({"after": "optimizer.param_groups[0]['momentum'] = 0.5"}, "momentum has changed"),
-            ({"overlap": True, "before": clip}, "the gradient of 0.weight was changed after backward()"),
-            ({"overlap": True, "before": "model(a).sum().backward()"}, "3.bias got a second gradient"),
-            (
-                {"layer": "nn.Linear(8, 8).requires_grad_(False)", "after": "model.requires_grad_()"},
-                "1.weight was frozen",
-            ),
-        ]:
-            with self.subTest(sentence):
-                done = self.train("--workers", "1", optimizer="SGD(model.parameters(), lr=0.1)", **how)
-                self.assertEqual(done.returncode, 5)
-                self.assertIn(sentence, done.stderr)
-
-    def test_a_worker_that_is_killed_changes_nothing_in_sync(self):
-        how = {"optimizer": "Adam(model.parameters(), lr=0.01)", "shuffle": True}
-        die = (
-            "import os, pathlib\n"
-            "        once = pathlib.Path('once')\n"
-            "        if windlass.rank() == 1 and epoch == 1 and number == 4 and not once.exists():\n"
-            f"            once.touch(); os.kill(os.getpid(), {int(signal.SIGKILL)})"
-        )
-        undisturbed = self.values("--workers", "2", **how)
-        self.assertEqual(self.values("--workers", "2", after=die, **how), undisturbed)
+@pytest.mark.parametrize("variant", ["list", "scaled"])
+def test_accumulation_schedulers_scalers_and_masks_survive_a_restart(workspace, variant):
+    workspace.run(
+        *"windlass train --run-dir run --workers 1 --".split(), *workspace.write(RESTARTED), variant
+    )
+    assert set(workspace.model()) == {"weight", "bias"}
 
 
-if __name__ == "__main__":
-    os.environ["OMP_NUM_THREADS"] = "1"
-    unittest.main()
+def test_the_last_local_steps_of_an_unmodified_script_count(workspace):
+    # It inspects a batch before it builds the model, then adds 1 to the weight in each step.
+    workspace.write("""
+    import torch
+    loader = torch.utils.data.DataLoader(torch.ones(22, 1).double())
+    next(iter(loader))
+    model = torch.nn.Linear(1, 1, bias=False).double()
+    torch.nn.init.zeros_(model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1)
+    for x in loader:
+        optimizer.zero_grad(); (-model(x)).sum().backward(); optimizer.step()
+    """)
+    launcher = "windlass train --run-dir run --workers 2 --sync-every 5 --optimizer sgd --lr 1 --"
+    workspace.run(*launcher.split(), sys.executable, "-m", "windlass", "script.py")
+    assert workspace.model()["weight"].item() == 11
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "share"),
+    [
+        (f"SGD({TWO_GROUPS}, lr=0.1, momentum=0.9, nesterov=True)", "gradients"),
+        ("Adadelta(model.parameters())", "auto"),
+        *(
+            pytest.param(f"{name}({TWO_GROUPS}, lr=0.01, weight_decay=0.1)", share, marks=pytest.mark.slow)
+            for name in ("SGD", "RMSprop", "Adam", "AdamW")
+            for share in ("gradients", "updates")
+        ),
+    ],
+    ids=lambda text: text.partition("(")[0],
+)
+def test_one_worker_matches_plain_pytorch(workspace, optimizer, share):
+    state = train(workspace, "--workers 1", optimizer=optimizer, options=f"share={share!r}")
+    np.testing.assert_allclose(state, train_without_launcher(optimizer=optimizer), atol=1e-6, rtol=0)
+
+
+def test_diloco_matches_the_algorithm_of_the_paper(workspace):
+    flags = "--workers 2 --mode diloco --sync-every 5 --push-codec f32 --pull-codec f32"
+    state = train(workspace, flags, optimizer="SGD(model.parameters(), lr=0.1, momentum=0.9)")
+    np.testing.assert_allclose(state, diloco_reference(sync_every=5, lr=0.7, momentum=0.9), atol=1e-5, rtol=0)
+
+
+def test_the_processes_of_torchrun_act_as_one_worker(workspace):
+    workspace.write("""
+    import torch, torch.distributed as dist, windlass.torch
+    dist.init_process_group("gloo")
+    torch.manual_seed(dist.get_rank())
+    x = torch.randn(480, 6)
+    data = torch.utils.data.TensorDataset(x, x.sum(1, keepdim=True))
+    sampler = torch.utils.data.distributed.DistributedSampler(data)
+    loader = torch.utils.data.DataLoader(data, batch_size=8, sampler=sampler)
+    model = torch.nn.Linear(6, 1)
+    model = torch.nn.parallel.DistributedDataParallel(model)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
+    loader = windlass.torch.join(model, optimizer, loader)
+    for epoch in range(4):
+        for a, b in loader:
+            optimizer.zero_grad()
+            (model(a) - b).square().mean().backward()
+            optimizer.step()
+    saves = windlass.torch.finish(model)
+    state = torch.cat([v.detach().flatten() for v in model.parameters()])
+    replicas = [torch.empty_like(state) for _ in range(2)]
+    dist.all_gather(replicas, state)
+    assert torch.equal(*replicas)
+    assert saves == (dist.get_rank() == 0 and windlass.rank() == 0)
+    if saves: print("error", (state - torch.tensor([1.0] * 6 + [0])).abs().max().item())
+    dist.destroy_process_group()
+    """)
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+    done = workspace.run(*"windlass train --workers 2 --sync-every 5 --".split(), *torchrun, "script.py")
+    assert float(re.search(r"^error (\S+)$", done.stdout, re.MULTILINE)[1]) < 0.3
+
+
+def test_buffers_are_synchronized_and_overlap_is_bitwise_identical(workspace):
+    layer = "nn.BatchNorm1d(8)"
+    state = train(workspace, "--workers 1", layer=layer)
+    np.testing.assert_allclose(state, train_without_launcher(layer=layer), atol=1e-6, rtol=0)
+    overlap = {"options": "overlap=True", "before_step": "windlass.log(batch=batch)"}
+    assert train(workspace, "--workers 1", run="overlapped", layer=layer, **overlap) == state
+
+
+@pytest.mark.parametrize(
+    ("parts", "message"),
+    [
+        ({"after_step": "optimizer.param_groups[0]['momentum'] = 0.5"}, "momentum changed after join()"),
+        (
+            {
+                "options": "overlap=True",
+                "before_step": "if batch == 3: nn.utils.clip_grad_norm_(model.parameters(), 0.001)",
+            },
+            "the gradient of 0.weight was modified after backward()",
+        ),
+        (
+            {"options": "overlap=True", "before_step": "model(a).sum().backward()"},
+            "3.bias received a second gradient",
+        ),
+        (
+            {"layer": "nn.Linear(8, 8).requires_grad_(False)", "after_step": "model.requires_grad_()"},
+            "1.weight was frozen",
+        ),
+    ],
+    ids=["momentum", "clipping", "accumulation", "unfreezing"],
+)
+def test_changes_that_the_servers_would_miss_are_rejected(workspace, parts, message):
+    stderr = workspace.train(script(**parts), "--workers 1", code=5).stderr
+    assert re.search(f"{re.escape(message)}.*\nhint: ", stderr)
+
+
+def test_killing_a_worker_does_not_change_the_result_in_sync(workspace):
+    parts = {"optimizer": "Adam(model.parameters(), lr=0.01)", "shuffle": True}
+    kill = (
+        "if (windlass.rank(), epoch, batch) == (1, 1, 4) and not os.path.exists('killed'): "
+        "pathlib.Path('killed').touch(); os.kill(os.getpid(), signal.SIGKILL)"
+    )
+    undisturbed = train(workspace, "--workers 2", run="undisturbed", **parts)
+    assert train(workspace, "--workers 2", after_step=kill, **parts) == undisturbed
+    assert (workspace.path / "killed").exists()
+
+
+def test_released_cursor_and_optimizer_files_still_load(tmp_path):
+    from windlass.torch._resume import DataCursor, OptimizerSnapshot
+
+    np.array([[4, 1], [8, 2], [12, 3]], "<u8").tofile(tmp_path / "worker-1-of-2.bookmark")
+    np.savez(tmp_path / "worker-1.npz", **{"0 momentum_buffer": np.float32([1, 2])})
+    connection = SimpleNamespace(directory=tmp_path, rank=1, size=2, sync_every_steps=None)
+    cursor = DataCursor(connection, step=2)
+    assert (cursor.batches, cursor.steps) == (8, 2)
+    parameter = nn.Parameter(torch.zeros(2))
+    optimizer = torch.optim.SGD([parameter], lr=0.1, momentum=0.9)
+    OptimizerSnapshot(connection, optimizer, step=2)
+    assert optimizer.state[parameter]["momentum_buffer"].tolist() == [1, 2]

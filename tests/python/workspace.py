@@ -121,9 +121,13 @@ class Workspace(contextlib.ExitStack):
         """The output of one worker."""
         return (self.path / run / f"logs/worker-{worker}.log").read_text()
 
+    def json(self, name: str) -> Any:
+        """The contents of a JSON file."""
+        return json.loads((self.path / name).read_text())
+
     def summary(self, run: str = "run") -> dict[str, Any]:
         """The contents of a run's summary.json."""
-        return json.loads((self.path / run / "summary.json").read_text())
+        return self.json(f"{run}/summary.json")
 
     def events(self, kind: str, run: str = "run") -> list[dict[str, Any]]:
         """The events of one kind that a run has logged so far."""

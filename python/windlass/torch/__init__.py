@@ -270,8 +270,8 @@ def join(
         optimizer: The model's optimizer.
         loader: The training `DataLoader`, or another iterable of batches, over the whole dataset.
         share: What workers send. With `"gradients"`, the servers run the optimizer, which must be SGD,
-            Adagrad, RMSprop, Adam or AdamW. With `"updates"`, each worker runs its own optimizer and sends
-            the change in its parameters. `"auto"` sends gradients when possible.
+            RMSprop, Adam or AdamW. With `"updates"`, each worker runs its own optimizer and sends the change
+            in its parameters. `"auto"` sends gradients when possible.
         buffers: `"mean"` averages floating-point buffers, such as BatchNorm statistics, across workers.
             `"own"` keeps them local.
         evaluate: A function that takes the model and returns an accuracy or a dict of metrics. A separate

@@ -1,0 +1,88 @@
+"""The examples learn their tasks, with the commands in their docstrings, from an empty directory."""
+
+import ast
+import re
+import shlex
+import sys
+
+import pytest
+from workspace import ROOT, requires
+
+# For each example: its main file and the libraries that it needs.
+EXAMPLES = {
+    "pytorch": ("train.py", ["torch"]),
+    "keras": ("train.py", ["keras", "jax"]),
+    "jax": ("train.py", ["jax", "optax"]),
+    "federated": ("train.py", []),
+    "diloco": ("train.py", ["torch"]),
+    "flower": ("app.py", ["flwr"]),
+}
+# Guessing gives at most 1/3 on these tasks.
+MIN_ACCURACY = 0.9
+
+
+def commands(name):
+    docstring = ast.get_docstring(ast.parse((ROOT / "examples" / name / EXAMPLES[name][0]).read_text()))
+    return re.findall(r"^    (\S.*)$", docstring, re.MULTILINE)
+
+
+def readme_command(name):
+    row = re.search(rf"^\| \[{name}\].*`(windlass .*)` \|$", (ROOT / "examples/README.md").read_text(), re.M)
+    return row[1]
+
+
+def documented_commands():
+    """Every command in a docstring. By default, only those that the README also lists are run."""
+    for name, (_, libraries) in EXAMPLES.items():
+        for index, command in enumerate(commands(name)):
+            is_default = command == readme_command(name) or not libraries
+            marks = [requires(*libraries), *([] if is_default else [pytest.mark.slow])]
+            yield pytest.param(command, marks=marks, id=f"{name}-{index}")
+
+
+def run(workspace, command):
+    words = [ROOT / word if word.startswith("examples/") else word for word in shlex.split(command)]
+    words = [sys.executable if word == "python" else word for word in words]
+    return workspace.run(*words, env={"KERAS_BACKEND": None, "PYTHONDONTWRITEBYTECODE": "1"})
+
+
+def final_accuracy(done):
+    return float(re.search(r"^final accuracy: (\S+)$", done.stdout, re.MULTILINE)[1])
+
+
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_the_readme_lists_a_command_from_the_docstring(name):
+    assert readme_command(name) in commands(name)
+
+
+@pytest.mark.parametrize("command", list(documented_commands()))
+def test_documented_command(workspace, command):
+    done = run(workspace, command)
+    if command.startswith("windlass compare"):
+        modes = workspace.json("runs/compare-train/report.json")["modes"]
+        assert min(mode["runs"][0]["at_end"]["accuracy"] for mode in modes) > MIN_ACCURACY
+        return
+    assert final_accuracy(done) > MIN_ACCURACY
+    if command.startswith("windlass"):
+        (directory,) = (workspace.path / "runs").iterdir()
+        evaluated = workspace.summary(f"runs/{directory.name}")["test_accuracy"]
+        assert evaluated == pytest.approx(final_accuracy(done), abs=0.002)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "mode"),
+    [
+        pytest.param(name, mode, marks=requires(*EXAMPLES[name][1]))
+        for name, modes in [
+            ("pytorch", ["async", "ssp", "softsync"]),
+            ("keras", ["async", "ssp"]),
+            ("jax", ["sync", "async"]),
+            ("federated", ["fedasync"]),
+        ]
+        for mode in modes
+    ],
+)
+def test_other_modes(workspace, name, mode):
+    done = run(workspace, f"windlass train --workers 2 --mode {mode} -- python examples/{name}/train.py")
+    assert final_accuracy(done) > MIN_ACCURACY
