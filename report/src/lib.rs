@@ -3,7 +3,7 @@
 //! Nothing here does IO: a [`Comparison`] goes in, and every function gives a `String` back.
 
 mod data;
-mod figures;
+pub mod format;
 mod html;
 pub mod live;
 mod series;
@@ -17,9 +17,9 @@ mod words;
 pub use data::{
     Baseline, ClientContribution, Comparison, Cost, ModeResult, Outcome, Point, RateChoice, RunResult,
 };
-pub use figures::grouped;
+pub use format::grouped;
 pub use html::html;
-pub use sheets::{clients_csv, csv, curves_csv};
+pub use sheets::{clients_csv, csv, csv_row, curves_csv};
 pub use statistics::{Mean, crossing, interval, mean, t_quantile};
 pub use terminal::terminal;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::data::{Comparison, Cost, ModeResult, Outcome, RunResult};
-use crate::figures::short;
+use crate::format::short;
 use crate::statistics::{Mean, mean};
 
 /// One row of the comparison.

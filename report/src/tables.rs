@@ -1,7 +1,7 @@
 //! The tables of a report: at the target, at the end, what did not complete, baselines, whose data was lost.
 
 use crate::data::{Comparison, Measure, Outcome, RunResult};
-use crate::figures::{Unit, grouped, level, measured, single};
+use crate::format::{Unit, grouped, level, measured, single};
 use crate::series::{Fate, Series, accuracy_of, ending, series};
 use crate::statistics::mean;
 use crate::table::{Column, Row, Table};

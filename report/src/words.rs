@@ -1,7 +1,7 @@
 //! Says in sentences what a comparison has found, and what it was.
 
 use crate::data::{Comparison, Cost, Measure, Outcome, RateChoice};
-use crate::figures::{Unit, counted, grouped, level, measured, short, single};
+use crate::format::{Unit, counted, grouped, level, measured, short, single};
 use crate::series::{Series, accuracy_of, ending, series};
 use crate::statistics::{Mean, mean};
 

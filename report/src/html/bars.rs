@@ -4,7 +4,7 @@ use super::axis::Axis;
 use super::canvas::{Anchor, Canvas, Drawing, Figure, axis_below, line, rectangle, text};
 use super::escape::cut;
 use super::key::colour;
-use crate::figures::{Unit, short, single};
+use crate::format::{Unit, short, single};
 use crate::series::{Series, missing};
 use crate::statistics::mean;
 

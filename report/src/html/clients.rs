@@ -4,7 +4,7 @@ use super::axis::{Axis, Scale};
 use super::canvas::{Anchor, Canvas, Drawing, Figure, axis_below, axis_left, cell, line, text};
 use super::escape::cut;
 use super::key::{colour, entry, marker, marker_entry};
-use crate::figures::{count_tick, short};
+use crate::format::{count_tick, short};
 use crate::series::{Fate, Series};
 
 type Count = fn(&Fate) -> u64;

@@ -5,7 +5,7 @@ use super::canvas::{Anchor, Canvas, Drawing, Figure, axis_below, axis_left, line
 use super::escape::px;
 use super::key::{colour, dash, entry, line_entry, marker};
 use crate::data::{Comparison, Measure, Outcome, Point};
-use crate::figures::{Unit, byte_tick, count_tick, level, short, single};
+use crate::format::{byte_tick, count_tick, level, percent, short};
 use crate::series::{Series, missing};
 use crate::statistics::mean_curve;
 use crate::table::folded;
@@ -373,8 +373,4 @@ fn spread(labels: &mut [(f64, f64, &str, Vec<String>)], y: &Axis) {
 
 fn letters() -> impl Iterator<Item = char> {
     'a'..='z'
-}
-
-fn percent(share: f64) -> String {
-    single(Unit::Share, share)
 }

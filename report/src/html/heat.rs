@@ -4,7 +4,7 @@ use super::axis::{Axis, Scale};
 use super::canvas::{Anchor, Canvas, Drawing, Figure, cell, text};
 use super::clients::client_axis;
 use super::key::entry;
-use crate::figures::grouped;
+use crate::format::grouped;
 
 /// Shades that counts are rounded to, so that the map is a few paths and not a rectangle for each cell.
 const SHADES: usize = 12;

@@ -2,7 +2,7 @@
 
 use super::data::Breakdown;
 use super::markup::{Readout, filled, legend, plot_area, readable};
-use crate::figures::{Unit, count_tick, single, time_unit};
+use crate::format::{Unit, count_tick, single, time_unit};
 use crate::html::axis::{Axis, Scale};
 use crate::html::canvas::{Anchor, Canvas, Drawing, Figure, axis_left, cell, text};
 

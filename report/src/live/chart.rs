@@ -3,7 +3,7 @@
 use super::data::Mark;
 use super::markup::{Readout, note, plot_area, readable};
 use super::view::View;
-use crate::figures::{count_tick, short};
+use crate::format::{count_tick, short};
 use crate::html::axis::{Axis, Scale};
 use crate::html::canvas::{Canvas, Drawing, Figure, axis_below, axis_left, line};
 use crate::html::key::nth_dash;

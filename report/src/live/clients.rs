@@ -4,7 +4,7 @@ use super::chart::{Chart, Line};
 use super::data::{LiveClient, LiveRun};
 use super::markup::{Cell, Section, mode_colour, note, table};
 use super::view::View;
-use crate::figures::{Unit, short};
+use crate::format::{Unit, short};
 use crate::html::heat;
 
 pub(super) fn sections(run: &LiveRun, view: &View) -> Vec<Section> {

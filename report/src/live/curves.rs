@@ -4,7 +4,7 @@ use super::chart::{Chart, Line};
 use super::data::{LiveEvaluation, LivePoint, LiveRun, Mark};
 use super::markup::{Cell, Section, address, mode_colour, table};
 use super::view::View;
-use crate::figures::Unit;
+use crate::format::Unit;
 
 /// Where the values of a curve come from.
 #[derive(Clone, Copy)]

@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use super::data::LiveRun;
-use crate::figures::{Unit, single};
+use crate::format::{Unit, single};
 use crate::html::axis::Axis;
 use crate::html::canvas::Figure;
 use crate::html::key::{COLOURS, entry};

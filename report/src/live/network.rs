@@ -4,7 +4,7 @@ use super::data::{LiveRun, LiveShard, LiveWorker};
 use super::markup::{Cell, Section, colour, filled, legend, number, table};
 use super::view::View;
 use super::workers::{health, remark, stragglers_first};
-use crate::figures::{Unit, count_tick};
+use crate::format::{Unit, count_tick};
 use crate::html::canvas::{Anchor, Canvas, Drawing, Figure, cell, line, rectangle, text};
 use crate::html::{escape, px};
 

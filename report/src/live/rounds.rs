@@ -6,7 +6,7 @@ use super::curves::models;
 use super::data::{CohortMember, LiveRound, LiveRun};
 use super::markup::{Cell, Section, mode_colour, table};
 use super::view::View;
-use crate::figures::{Unit, count_tick, single, time_unit};
+use crate::format::{Unit, count_tick, single, time_unit};
 
 /// The newest rounds whose time is broken down, and those whose cohorts are listed.
 const COLUMNS_MAX: usize = 40;

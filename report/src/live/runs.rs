@@ -4,7 +4,7 @@ use super::curves::charts;
 use super::data::LiveRun;
 use super::markup::{Cell, Section, address, mode_colour, number, table};
 use super::view::{Tab, View};
-use crate::figures::{Unit, grouped};
+use crate::format::{Unit, grouped};
 use crate::html::escape;
 
 /// The sections of the page of all runs. `more` runs are older, and not shown.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::data::{LiveRun, LiveSlice};
 use super::markup::{Cell, Section, colour, filled, legend, table};
-use crate::figures::{Unit, grouped, short};
+use crate::format::{Unit, grouped, short};
 use crate::html::axis::{Axis, Scale};
 use crate::html::canvas::{Anchor, Canvas, Drawing, Figure, axis_below, cell, text};
 use crate::html::cut;

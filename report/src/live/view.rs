@@ -1,7 +1,7 @@
 //! Describes what a reader has chosen to see.
 
 use super::data::Position;
-use crate::figures::{byte_tick, count_tick};
+use crate::format::{byte_tick, count_tick};
 
 /// Rows on a page of a long table. A browser takes 55 ms for each change of 200.
 const PAGE_ROWS: usize = 50;

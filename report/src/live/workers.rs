@@ -6,7 +6,7 @@ use super::markup::{
     Cell, Readout, Section, address, colour, filled, legend, note, plot_area, readable, table,
 };
 use super::view::View;
-use crate::figures::{Unit, counted, short, single, time_unit};
+use crate::format::{Unit, counted, short, single, time_unit};
 use crate::html::axis::{Axis, Scale};
 use crate::html::canvas::{Anchor, Canvas, Drawing, Figure, axis_below, cell, text};
 
@@ -60,8 +60,7 @@ pub(super) fn health(worker: &LiveWorker) -> &'static str {
 /// Whom a worker waits for and holds up; empty if nobody.
 pub(super) fn remark(worker: &LiveWorker) -> String {
     let waits = (!worker.waits.is_empty()).then(|| format!("waiting for {}", worker.waits));
-    let holds =
-        (worker.holds_up > 0).then(|| format!("blocking {}", counted(worker.holds_up.into(), "worker")));
+    let holds = (worker.holds_up > 0).then(|| format!("blocking {}", counted(worker.holds_up, "worker")));
     Vec::from_iter(waits.into_iter().chain(holds)).join("; ")
 }
 

@@ -1,4 +1,4 @@
-//! Writes numbers as people read them.
+//! Formats numbers for display, in reports, on the dashboard and on the command line.
 
 use crate::statistics::Mean;
 
@@ -31,6 +31,8 @@ pub(crate) fn measured(unit: Unit, mean: Option<Mean>) -> String {
         Unit::Count if value.abs() >= 100.0 || value.fract() == 0.0 => 0,
         Unit::Share | Unit::Plain => 2,
         Unit::Loss => 4,
+        // With an interval, a size gets three significant digits, so that a small spread is not rounded to 0.
+        Unit::Bytes if half_width.is_none() => usize::from(divisor > 1.0),
         _ if value.abs() >= 99.95 => 0,
         _ if value.abs() >= 9.995 => 1,
         _ => 2,
@@ -47,6 +49,26 @@ pub(crate) fn measured(unit: Unit, mean: Option<Mean>) -> String {
 /// A single value in its unit.
 pub(crate) fn single(unit: Unit, value: f64) -> String {
     measured(unit, value.is_finite().then_some(Mean { value, half_width: None, runs: 1 }))
+}
+
+/// A fraction from 0 to 1 as a percentage, such as `97.70%`. NaN is shown as a dash.
+pub fn percent(fraction: f64) -> String {
+    single(Unit::Share, fraction)
+}
+
+/// A size in decimal units, such as `62.8 kB`. NaN is shown as a dash.
+pub fn bytes(count: f64) -> String {
+    single(Unit::Bytes, count)
+}
+
+/// A duration rounded to whole seconds or minutes, such as `1 min 23 s`.
+pub fn duration(seconds: f64) -> String {
+    let whole = seconds.clamp(0.0, 1e12).round() as u64;
+    match whole {
+        0..60 => format!("{whole} s"),
+        60..3600 => format!("{} min {:02} s", whole / 60, whole % 60),
+        _ => format!("{} h {:02} min", whole / 3600, whole % 3600 / 60),
+    }
 }
 
 /// A share that was set and not measured, in percent without digits that say nothing.
@@ -68,7 +90,8 @@ pub fn grouped(number: u64) -> String {
 }
 
 /// A number of things, such as `1 server` or `2 servers`.
-pub(crate) fn counted(number: u64, thing: &str) -> String {
+pub fn counted(number: impl Into<u64>, thing: &str) -> String {
+    let number = number.into();
     let plural = if number == 1 { "" } else { "s" };
     format!("{} {thing}{plural}", grouped(number))
 }
@@ -114,6 +137,7 @@ pub(crate) fn time_unit(seconds: f64) -> (f64, &'static str) {
 
 fn byte_unit(value: f64) -> (f64, &'static str) {
     match value.abs() {
+        size if size >= 999.5e12 => (1e15, " PB"),
         size if size >= 999.5e9 => (1e12, " TB"),
         size if size >= 999.5e6 => (1e9, " GB"),
         size if size >= 999.5e3 => (1e6, " MB"),
@@ -162,6 +186,17 @@ mod tests {
         );
         assert_eq!([0.0, 5e3, 2e4, 1.5e6].map(count_tick), ["0", "5000", "20 k", "1.5 M"]);
         assert_eq!([500.0, 2e5, 1e9].map(byte_tick), ["500 B", "200 kB", "1 GB"]);
-        assert_eq!([1, 1200].map(|n| counted(n, "run")), ["1 run", "1,200 runs"]);
+        assert_eq!([1_u32, 1200].map(|n| counted(n, "run")), ["1 run", "1,200 runs"]);
+        assert_eq!([0, 999, 1000, 1_234_567].map(grouped), ["0", "999", "1,000", "1,234,567"]);
+        assert_eq!([0.977, f64::NAN].map(percent), ["97.70%", "–"]);
+        assert_eq!(
+            [0.0, 999.0, 1000.0, 2.5e6, 7e9].map(bytes),
+            ["0 B", "999 B", "1.0 kB", "2.5 MB", "7.0 GB"]
+        );
+        assert_eq!(
+            [0.4, 59.4, 59.6, 3600.0, 9000.0].map(duration),
+            ["0 s", "59 s", "1 min 00 s", "1 h 00 min", "2 h 30 min"]
+        );
+        assert_eq!(duration(f64::INFINITY), duration(1e12));
     }
 }
