@@ -9,6 +9,9 @@ pub struct LiveRun {
     pub name: String,
     /// The model.
     pub model: String,
+    /// Whether a script or a custom worker defines the model, in which case `model` is a placeholder.
+    #[serde(skip)]
+    pub is_custom_model: bool,
     /// The mode, with its parameters.
     pub mode: String,
     /// Whether clients train by themselves.

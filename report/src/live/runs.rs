@@ -4,7 +4,7 @@ use super::curves::charts;
 use super::data::LiveRun;
 use super::markup::{Cell, Section, address, mode_colour, number, table};
 use super::view::{Tab, View};
-use crate::format::{Unit, grouped};
+use crate::format::{Unit, duration, grouped};
 use crate::html::escape;
 
 /// The sections of the page of all runs. `more` runs are older, and not shown.
@@ -25,7 +25,7 @@ pub fn overview(runs: &[&LiveRun], more: usize, view: &View) -> Vec<Section> {
         let last = run.evaluations.last().copied().unwrap_or_default();
         [
             Cell::link(&address(run), &run.name),
-            Cell::text(&run.model),
+            Cell::text(model_name(run)),
             Cell::dotted(&mode_colour(run), &run.mode),
             Cell::text(&run.phase),
             Cell::number(Unit::Share, run.progress),
@@ -48,11 +48,18 @@ pub fn overview(runs: &[&LiveRun], more: usize, view: &View) -> Vec<Section> {
     [vec![Section::new("runs", list)], charts(runs, &[], view)].concat()
 }
 
+fn model_name(run: &LiveRun) -> &str {
+    if run.is_custom_model { "custom model" } else { &run.model }
+}
+
 /// The key figures of a run, and what is wrong with it.
 pub(super) fn state(run: &LiveRun) -> String {
     let last = run.evaluations.last().copied().unwrap_or_default();
     let wasted = run.examples_wasted as f64 / (run.examples + run.examples_wasted) as f64;
-    let mut tiles = vec![("phase", run.phase.clone()), ("time left", number(Unit::Duration, run.left_s))];
+    let mut tiles = vec![
+        ("phase", run.phase.clone()),
+        ("time left", run.left_s.map_or_else(|| "–".to_owned(), duration)),
+    ];
     tiles.extend(match last.accuracy {
         Some(_) => Some(("test accuracy", number(Unit::Share, last.accuracy))),
         None => last.loss.map(|_| ("test loss", number(Unit::Loss, last.loss))),
@@ -70,7 +77,7 @@ pub(super) fn state(run: &LiveRun) -> String {
         format!("<div><b>{}</b><span>{}</span></div>", escape(value), escape(name))
     };
     let (model, mode, tiles) =
-        (escape(&run.model), escape(&run.mode), String::from_iter(tiles.iter().map(tile)));
+        (escape(model_name(run)), escape(&run.mode), String::from_iter(tiles.iter().map(tile)));
     let mut html = format!(
         "<p class=\"dot {}\">{model}, {mode}</p><div class=\"tiles\">{tiles}</div>",
         mode_colour(run)

@@ -42,9 +42,13 @@ pub(super) fn stragglers_first(run: &LiveRun) -> Vec<&LiveWorker> {
     workers.sort_by_key(|worker| {
         // In steps of 5 %, so that workers that are alike keep their order.
         let waits = (20.0 * worker.times.wait_s / worker.times.total_s()) as u32;
-        (std::cmp::Reverse(worker.holds_up), health(worker) != "bad", worker.times.pushes == 0, waits)
+        (std::cmp::Reverse(worker.holds_up), !is_lost(worker), worker.times.pushes == 0, waits)
     });
     workers
+}
+
+fn is_lost(worker: &LiveWorker) -> bool {
+    matches!(worker.state.as_str(), "silent" | "dead")
 }
 
 /// The class with the colour of a worker's state.
@@ -52,7 +56,7 @@ pub(super) fn health(worker: &LiveWorker) -> &'static str {
     match worker.state.as_str() {
         "active" if worker.waits.is_empty() => "good",
         "active" => "waits",
-        "silent" | "dead" => "bad",
+        _ if is_lost(worker) => "bad",
         _ => "away",
     }
 }
