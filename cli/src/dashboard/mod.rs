@@ -3,15 +3,15 @@
 mod access;
 mod export;
 mod files;
-mod listener;
+mod feed;
 mod log;
 mod metrics;
 mod processes;
 mod rounds;
 mod routes;
-mod site;
+mod registry;
 mod trace;
-mod watched;
+mod reader;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -23,7 +23,7 @@ use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::signals::Interrupts;
 use crate::run_dir::RUNS;
 use access::Access;
-use site::Site;
+use registry::Site;
 
 /// Runs `windlass dashboard`, until it is interrupted.
 ///
@@ -39,7 +39,7 @@ pub(crate) async fn run(flags: DashboardFlags) -> Outcome<()> {
         )));
     }
     if flags.export {
-        let written = export::export(&site::directories(&root))?;
+        let written = export::export(&registry::directories(&root))?;
         return crate::ui::print(&format!("{written} event files were missing and are written\n"));
     }
     if let Some(file) = flags.trace {

@@ -8,7 +8,7 @@ use windlass_common::recorder::WORKER_SPANS;
 use windlass_common::wire::{Profile, Source, Span, Status, Times, Wait, WorkerStatus};
 use windlass_report::live::{Breakdown, LiveShard, LiveSlice, LiveSpan, LiveWorker};
 
-use super::listener::Sample;
+use super::feed::Sample;
 use crate::ui::format::counted;
 
 /// About so many slices are listed: those of the first variables.

@@ -19,8 +19,8 @@ use tokio::task::block_in_place;
 use windlass_report::live::{self, LiveRun, Section, Tab, View};
 
 use super::access::{Access, guard};
-use super::site::Site;
-use super::watched::Look;
+use super::registry::Site;
+use super::reader::Look;
 use super::{metrics, trace};
 use crate::launcher::model_history;
 

@@ -10,8 +10,8 @@ use windlass_common::ids::ShardId;
 use windlass_common::wire::{Activity, Source, Span};
 use windlass_report::live::LiveRun;
 
-use super::site::directories;
-use super::watched::{Look, Watched};
+use super::registry::directories;
+use super::reader::{Look, Watched};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::ui::shell;
 

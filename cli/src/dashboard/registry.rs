@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::watched::{Look, Watched, name_of};
+use super::reader::{Look, Watched, name_of};
 use crate::run_dir::PLAN_FILE;
 
 /// The newest runs of a folder that are listed.

@@ -11,7 +11,7 @@ use windlass_ps::{LastStatus, STATUS_FILE};
 use windlass_report::live::{KeptModel, LiveClient, LiveEvaluation, LiveRun, LiveWorker, Position};
 
 use super::files::{JsonFile, Stamp, stamp};
-use super::listener::{Heard, Listener, Sample};
+use super::feed::{Heard, Listener, Sample};
 use super::log::{History, RunLog};
 use super::processes;
 use crate::evaluation::evaluator::Evaluation;
