@@ -35,7 +35,7 @@ pub(crate) fn run(command: Command, began: SystemTime) -> Outcome<()> {
         Command::Predict(flags) => predict::run(&flags),
         Command::Identities(flags) => identities::run(&flags),
         Command::Watch(flags) => on_runtime(watch::run(flags)),
-        Command::Checkpoint(flags) => checkpoint::run(flags),
+        Command::Checkpoint(flags) => on_runtime(checkpoint::run(flags)),
         Command::Drain(flags) => on_runtime(drain::run(flags)),
         Command::Dashboard(flags) => on_runtime(dashboard::run(flags)),
         Command::Top(flags) => on_runtime(top::run(flags)),

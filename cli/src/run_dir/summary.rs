@@ -331,7 +331,7 @@ mod tests {
         merge(&mut merged, UNIX_EPOCH + Duration::from_secs(2), addition(), None);
         let text = table(&merged);
         for part in [
-            "97.50 %",
+            "97.50%",
             "1,875 (150.2/s)",
             "mean 1.50, 95th percentile 3",
             "25 %, -",

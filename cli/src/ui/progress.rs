@@ -274,7 +274,7 @@ mod tests {
         show.pace.add(1.0, &status(500, 2500));
         show.accuracy = Some(0.9);
         let mut now = status(500, 2500);
-        let figures = "loss 0.2500 | accuracy 90.00 % | 5.0 steps/s | 2.0 kB/s on the wire";
+        let figures = "loss 0.2500 | accuracy 90.00% | 5.0 steps/s | 2.0 kB/s on the wire";
         assert_eq!(parts(&show, &now), format!("pass 0.50 of 2.5 | 4 s left; {figures}"));
         now.waiting = "waiting for worker 1 to come back".into();
         assert!(parts(&show, &now).ends_with("on the wire | waiting for worker 1 to come back"));
@@ -324,7 +324,7 @@ mod tests {
         };
         assert_eq!(
             sentence(&evaluation),
-            "evaluation at 60,000 examples (step 235, the same on every shard): accuracy 94.31 %, loss 0.1900"
+            "evaluation at 60,000 examples (step 235, the same on every shard): accuracy 94.31%, loss 0.1900"
         );
         (evaluation.step, evaluation.consistent) = (None, "newest of each shard".into());
         assert!(sentence(&evaluation).contains("(the newest of each shard)"));

@@ -1,26 +1,26 @@
-//! Writes commands that can be copied into a shell.
+//! Quotes arguments for commands that users copy into a shell.
 
 use std::borrow::Cow;
 use std::path::Path;
 
-/// A word of a command, quoted if need be. Control characters, which could steer the terminal that the
-/// command is shown on, are written as bash, zsh and ksh read them.
+/// Quotes an argument if necessary. Control characters could manipulate the terminal, so they are escaped with the
+/// `$'...'` syntax of bash, zsh and ksh.
 pub(crate) fn word(text: &str) -> Cow<'_, str> {
     match shlex::try_quote(text) {
         Ok(quoted) if !text.contains(char::is_control) => quoted,
         _ => {
-            let plain = |c: char| match c {
+            let escape = |c: char| match c {
                 '\'' | '\\' => format!("\\{c}"),
                 c if c.is_ascii_control() => format!("\\{:03o}", u32::from(c)),
                 c if c.is_control() => format!("\\u{:04x}", u32::from(c)),
                 c => c.into(),
             };
-            format!("$'{}'", text.chars().map(plain).collect::<String>()).into()
+            format!("$'{}'", text.chars().map(escape).collect::<String>()).into()
         }
     }
 }
 
-/// A path as a word of a command.
+/// Quotes a path if necessary.
 pub(crate) fn path(path: &Path) -> String {
     word(&path.to_string_lossy()).into_owned()
 }
@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shell_reads_what_was_written() {
+    fn quoted_arguments_round_trip_through_bash() {
         assert_eq!(word("runs/2nn-sync-1"), "runs/2nn-sync-1");
         for text in ["my run", "a'b\"c", "$HOME `ls` \\ ; | & *?", "été", "-x", "", "\u{1b}[2J'\\\t\u{9b}\n7"]
         {

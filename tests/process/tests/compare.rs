@@ -140,7 +140,7 @@ fn each_mode_chooses_its_rate_from_a_grid() {
     let score = |rate: f64| -> f64 {
         let head = format!("choosing the rate of sync: {rate} gives ");
         let line = ended.stderr.lines().find_map(|line| line.strip_prefix(&head)).unwrap();
-        line.trim_end_matches(" %").parse().unwrap()
+        line.trim_end_matches('%').parse().unwrap()
     };
     let best =
         tried.iter().copied().max_by(|&a, &b| score(a).total_cmp(&score(b)).then(b.total_cmp(&a))).unwrap();

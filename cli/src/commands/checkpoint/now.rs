@@ -1,4 +1,4 @@
-//! Asks a run for a checkpoint and waits until it is complete.
+//! Implements `windlass checkpoint now`.
 
 use std::time::Duration;
 
@@ -13,57 +13,59 @@ use crate::launcher::checkpoint_request::{CheckpointRequest, holds};
 use crate::launcher::signals::Interrupts;
 use crate::run_dir::discovery::RunAddress;
 
-/// How long the coordinator may take to answer.
-const ANSWER: Duration = Duration::from_secs(10);
-/// How long it may take from the connection until the checkpoint is complete.
-const KEPT: Duration = Duration::from_secs(30);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time allowed from connecting until the checkpoint is complete.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Asks for a checkpoint and waits until it is complete.
+/// Requests a checkpoint and waits until it is complete.
 ///
 /// # Errors
-/// If the run cannot be seen or is not training; if the checkpoint fails or is not complete in time; if
-/// interrupted.
-pub(crate) async fn run(flags: RunFlags) -> Outcome<()> {
+/// If the run is unreachable or not training, the checkpoint fails or times out, or the command is interrupted.
+pub(super) async fn run(flags: &RunFlags) -> Outcome<()> {
     let mut interrupts = Interrupts::listen()?;
-    let view = RunAddress::of(&flags.address, flags.identity.as_deref())?;
+    let address = RunAddress::of(&flags.address, flags.identity.as_deref())?;
     tokio::select! {
-        kept = keep(&flags.address, &view) => crate::ui::print(&format!("{}\n", kept?)),
+        message = save(&flags.address, &address) => crate::ui::print(&format!("{}\n", message?)),
         () = interrupts.next() => Err(interrupted()),
     }
 }
 
-async fn keep(run: &str, view: &RunAddress) -> Outcome<String> {
-    let connected = Observer::watch(&view.coordinator, &view.identity, ANSWER).await;
-    let mut statuses = connected.or_fail(Exit::Network, format!("the run {run} cannot be seen"))?;
-    let failed = |sentence: String| Failure::new(Exit::Run, sentence);
-    let deadline = Instant::now() + KEPT;
-    let mut asked: Option<CheckpointRequest> = None;
+async fn save(run: &str, address: &RunAddress) -> Outcome<String> {
+    let connected = Observer::watch(&address.coordinator, &address.identity, CONNECT_TIMEOUT).await;
+    let mut statuses = connected.or_fail(Exit::Network, format!("could not connect to run {run}"))?;
+    let failure = |message: String| Failure::new(Exit::Run, message);
+    let finished = || {
+        failure(format!("run {run} has finished training"))
+            .with_hint("its final model is saved as model.safetensors in the run directory")
+    };
+    let deadline = Instant::now() + SAVE_TIMEOUT;
+    let mut request: Option<CheckpointRequest> = None;
     loop {
-        let Ok(seen) = timeout_at(deadline, statuses.next()).await else {
-            return Err(failed(format!("no checkpoint was kept within {} s", KEPT.as_secs())));
+        let Ok(received) = timeout_at(deadline, statuses.next()).await else {
+            return Err(failure(format!("no checkpoint was saved within {} s", SAVE_TIMEOUT.as_secs()))
+                .with_hint("check the state of the run with `windlass top`"));
         };
-        let status = match seen.or_fail(Exit::Network, "the run can no longer be seen")? {
+        let status = match received.or_fail(Exit::Network, "lost the connection to the run")? {
             Seen::Status(status) => status,
-            Seen::Stopped(Stop::Completed) => return Err(failed(format!("the run {run} is complete"))),
+            Seen::Stopped(Stop::Completed) => return Err(finished()),
             Seen::Stopped(Stop::Failed { reason, .. }) => {
-                return Err(failed(format!("the run {run} has failed: {reason}")));
+                return Err(failure(format!("run {run} failed: {reason}")));
             }
         };
-        match asked {
-            Some(asked) => match asked.outcome(&status.checkpoints) {
-                Some(Ok(kept)) => return Ok(holds(&kept)),
-                Some(Err(why)) => return Err(failed(why)),
-                None => {}
-            },
-            None if status.phase == Phase::Training => {
+        match (request, status.phase) {
+            (Some(request), _) => {
+                if let Some(outcome) = request.outcome(&status.checkpoints) {
+                    return outcome.map(|checkpoint| holds(&checkpoint)).map_err(failure);
+                }
+            }
+            (None, Phase::Training) => {
                 statuses.checkpoint().await.or_exit(Exit::Network)?;
-                asked = Some(CheckpointRequest::now(&status.checkpoints));
+                request = Some(CheckpointRequest::now(&status.checkpoints));
             }
-            // The checkpoint is asked for when training begins. The deadline covers that wait too.
-            None if status.phase == Phase::Gathering => {}
-            None => {
-                return Err(failed(format!("the run {run} trains no more, and its result is no checkpoint")));
-            }
+            // The request is sent when training starts. The timeout covers this wait too.
+            (None, Phase::Gathering) => {}
+            (None, Phase::Finishing | Phase::Done) => return Err(finished()),
+            (None, Phase::Failed) => return Err(failure(format!("run {run} failed: {}", status.waiting))),
         }
     }
 }

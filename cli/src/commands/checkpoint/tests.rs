@@ -13,7 +13,7 @@ use crate::testing::plan_of_model;
 
 /// A run directory with checkpoints of 2 shards each.
 struct Run {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     plan: Plan,
 }
 
@@ -23,25 +23,25 @@ impl Run {
         plan.model.name = "own".into();
         plan.model.variables =
             vec![Variable::new("w", &[2, 2], Initial::Zeros), Variable::new("b", &[1], Initial::Zeros)];
-        let run = Self { folder: tempfile::tempdir().unwrap(), plan };
-        fs::write(run.folder.path().join(PLAN_FILE), run.plan.to_text()).unwrap();
+        let run = Self { directory: tempfile::tempdir().unwrap(), plan };
+        fs::write(run.directory.path().join(PLAN_FILE), run.plan.to_text()).unwrap();
         numbers.iter().for_each(|&number| run.write(number, 4));
         run
     }
 
     fn store(&self) -> LocalStore {
-        LocalStore::new(self.folder.path().join(CHECKPOINTS))
+        LocalStore::new(self.directory.path().join(CHECKPOINTS))
     }
 
-    /// Writes a checkpoint that holds only this many of the 4 values of w.
-    fn write(&self, number: u64, values: usize) {
+    /// Writes a checkpoint with the first `elements` of the 4 elements of `w`.
+    fn write(&self, number: u64, elements: usize) {
         let store = self.store();
         let of =
             |variable, start, values| SlicePart { variable, start, values, states: vec![], updates: number };
         let w = [number as f32, 2.0, 3.0, 4.0];
         let files = vec![
             write_shard(&store, number, 0, &[of("w", 0, &w[..2])], &[]).unwrap(),
-            write_shard(&store, number, 1, &[of("w", 2, &w[2..values]), of("b", 0, &[5.0])], &[]).unwrap(),
+            write_shard(&store, number, 1, &[of("w", 2, &w[2..elements]), of("b", 0, &[5.0])], &[]).unwrap(),
         ];
         let manifest = Manifest {
             number,
@@ -59,14 +59,14 @@ impl Run {
     }
 
     fn place(&self) -> String {
-        self.folder.path().display().to_string()
+        self.directory.path().display().to_string()
     }
 
     fn file(&self, name: &str) -> PathBuf {
-        self.folder.path().join(CHECKPOINTS).join(name)
+        self.directory.path().join(CHECKPOINTS).join(name)
     }
 
-    fn flip(&self, name: &str) {
+    fn corrupt(&self, name: &str) {
         let mut bytes = fs::read(self.file(name)).unwrap();
         *bytes.last_mut().unwrap() ^= 1;
         fs::write(self.file(name), bytes).unwrap();
@@ -77,19 +77,21 @@ impl Run {
     }
 }
 
-/// Runs `windlass checkpoint` with these words after it. The word PLACE stands for `place`.
+/// Runs `windlass checkpoint` with these arguments, in which PLACE is replaced by `place`.
 fn command(place: &str, words: &[&str]) -> Outcome<()> {
     let words = words.iter().map(|&word| if word == "PLACE" { place } else { word });
     match parse(["windlass", "checkpoint"].into_iter().chain(words)).unwrap().command {
-        crate::args::Command::Checkpoint(flags) => run(flags),
+        crate::args::Command::Checkpoint(flags) => {
+            tokio::runtime::Runtime::new().unwrap().block_on(run(flags))
+        }
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn the_table_tells_of_each() {
+fn list_shows_complete_corrupt_and_incomplete_checkpoints() {
     let run = Run::new(&[1, 2, 12]);
-    run.flip("checkpoint-00000002/manifest");
+    run.corrupt("checkpoint-00000002/manifest");
     fs::remove_file(run.file("checkpoint-00000012/manifest")).unwrap();
     let text = table(&open(&run.place()).unwrap()).unwrap();
     let lines: Vec<&str> = text.lines().collect();
@@ -98,60 +100,57 @@ fn the_table_tells_of_each() {
     assert_eq!(words[..8], ["1", "2024-12-31", "23:59:59", "UTC", "0", "1,234,567", "1,000", "0"]);
     assert_eq!(words[8], "2");
     assert!(
-        lines[2].starts_with("         2  damaged: checkpoint-00000002/manifest has the checksum "),
+        lines[2].starts_with("         2  corrupt: checkpoint-00000002/manifest has the checksum "),
         "{text}"
     );
-    assert_eq!(lines[3], "        12  unfinished: 2 files and no manifest");
-    // The folder of checkpoints can also be named itself.
-    let inner = run.folder.path().join(CHECKPOINTS);
+    assert_eq!(lines[3], "        12  incomplete: 2 files and no manifest");
+    // The checkpoint directory itself is accepted too.
+    let inner = run.directory.path().join(CHECKPOINTS);
     assert_eq!(table(&open(inner.to_str().unwrap()).unwrap()).unwrap(), text);
     run.command(&["list", "PLACE"]).unwrap();
-    // If the checkpoints are elsewhere, the run directory says where.
+    // A run directory can point to checkpoints that are stored elsewhere.
     let other = Run::new(&[]);
-    std::fs::write(other.folder.path().join("checkpoints.location"), inner.to_str().unwrap()).unwrap();
+    std::fs::write(other.directory.path().join("checkpoints.location"), inner.to_str().unwrap()).unwrap();
     assert_eq!(table(&open(&other.place()).unwrap()).unwrap(), text);
 }
 
 #[test]
-fn a_place_of_several_runs_asks_for_one() {
+fn a_location_with_several_runs_is_ambiguous() {
     let run = Run::new(&[1]);
     let (place, text) = (tempfile::tempdir().unwrap(), table(&open(&run.place()).unwrap()).unwrap());
     let shared = place.path().to_str().unwrap();
-    fs::rename(run.folder.path().join(CHECKPOINTS), place.path().join("first")).unwrap();
+    fs::rename(run.directory.path().join(CHECKPOINTS), place.path().join("first")).unwrap();
     assert_eq!(table(&open(shared).unwrap()).unwrap(), text);
-    fs::rename(Run::new(&[2]).folder.path().join(CHECKPOINTS), place.path().join("second")).unwrap();
-    let refused = open(shared).unwrap_err().message();
-    assert!(refused.contains("/first, ") && refused.ends_with("/second"), "{refused}");
+    fs::rename(Run::new(&[2]).directory.path().join(CHECKPOINTS), place.path().join("second")).unwrap();
+    let hint = open(shared).unwrap_err().hint.unwrap();
+    assert!(hint.contains("/first, ") && hint.ends_with("/second"), "{hint}");
 }
 
 #[test]
-fn places_without_checkpoints_say_so() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().display().to_string();
+fn locations_without_checkpoints_are_reported() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().display().to_string();
     let failed = |place: &str| {
         let failure = open(place).unwrap_err();
         (failure.exit, failure.message())
     };
-    assert_eq!(failed(&format!("{path}/no")), (Exit::Input, format!("{path}/no is not there")));
+    assert_eq!(failed(&format!("{path}/no")), (Exit::Input, format!("{path}/no does not exist")));
     assert_eq!(failed("ftp://x").0, Exit::Usage);
     assert_eq!(table(&open(&path).unwrap()).unwrap(), format!("no checkpoints in {path}\n"));
     let failure = command(&path, &["verify", "PLACE"]).unwrap_err();
-    assert_eq!(
-        (failure.exit, failure.message()),
-        (Exit::Input, format!("there is no finished checkpoint in {path}"))
-    );
-    fs::write(folder.path().join(PLAN_FILE), "").unwrap();
-    let why = format!("the run in {path} has no checkpoints: there is no folder checkpoints");
+    assert_eq!((failure.exit, failure.message()), (Exit::Input, format!("no complete checkpoint in {path}")));
+    fs::write(directory.path().join(PLAN_FILE), "").unwrap();
+    let why = format!("the run in {path} has no checkpoints");
     assert_eq!(failed(&path), (Exit::Input, why));
     #[cfg(not(feature = "object-store"))]
     assert!(failed("s3://bucket/x").1.contains("--features object-store"));
 }
 
 #[test]
-fn what_is_damaged_is_named() {
+fn verify_names_the_corrupt_file() {
     let run = Run::new(&[1, 2, 3]);
     run.command(&["verify", "PLACE"]).unwrap();
-    run.flip(&shard_file(2, 1));
+    run.corrupt(&shard_file(2, 1));
     run.command(&["verify", "PLACE", "--number", "1"]).unwrap();
     let failure = run.command(&["verify", "PLACE", "--number", "2"]).unwrap_err();
     assert_eq!(failure.exit, Exit::Input);
@@ -165,12 +164,12 @@ fn what_is_damaged_is_named() {
         failure.details
     );
     let failure = run.command(&["verify", "PLACE", "--number", "7"]).unwrap_err();
-    assert!(failure.message().contains("checkpoint-00000007/manifest: it is not there; "));
-    assert!(failure.message().ends_with(" has 1, 2, 3"), "{}", failure.message());
+    assert!(failure.message().contains("checkpoint-00000007/manifest: not found; "));
+    assert!(failure.message().ends_with(": 1, 2, 3"), "{}", failure.message());
 }
 
 #[test]
-fn a_checkpoint_of_another_model_than_its_plans_is_not_sound() {
+fn verify_rejects_a_checkpoint_that_does_not_cover_the_model() {
     let run = Run::new(&[]);
     run.write(1, 3);
     let failure = run.command(&["verify", "PLACE"]).unwrap_err();
@@ -182,10 +181,10 @@ fn a_checkpoint_of_another_model_than_its_plans_is_not_sound() {
 }
 
 #[test]
-fn the_newest_sound_one_is_exported_as_a_model() {
+fn export_uses_the_latest_valid_checkpoint() {
     let run = Run::new(&[1, 2, 3]);
-    run.flip(&shard_file(3, 0));
-    let out = run.folder.path().join("out.safetensors");
+    run.corrupt(&shard_file(3, 0));
+    let out = run.directory.path().join("out.safetensors");
     let to = out.display().to_string();
     run.command(&["export", "PLACE", "--to", &to]).unwrap();
     assert_eq!(model_file::load(&out, &run.plan).unwrap(), [2.0, 2.0, 3.0, 4.0, 5.0]);
@@ -199,12 +198,12 @@ fn the_newest_sound_one_is_exported_as_a_model() {
     assert_eq!(failure.exit, Exit::Input);
     assert!(failure.message().contains("checkpoint-00000003/shard-000.safetensors"), "{}", failure.message());
     assert!(!out.exists());
-    let nowhere = run.folder.path().join("no/where").display().to_string();
+    let nowhere = run.directory.path().join("no/where").display().to_string();
     assert_eq!(run.command(&["export", "PLACE", "--to", &nowhere]).unwrap_err().exit, Exit::System);
     for number in [1, 2] {
-        run.flip(&shard_file(number, 0));
+        run.corrupt(&shard_file(number, 0));
     }
     let failure = run.command(&["export", "PLACE", "--to", &to]).unwrap_err();
     assert_eq!(failure.exit, Exit::Input);
-    assert!(failure.message().starts_with("there is no sound checkpoint in "), "{}", failure.message());
+    assert!(failure.message().starts_with("no valid checkpoint in "), "{}", failure.message());
 }
