@@ -1,4 +1,4 @@
-//! Reads the stored values of a model, checked against its plan, and writes them.
+//! Loads and saves model parameters as safetensors files.
 
 use std::path::Path;
 
@@ -8,89 +8,123 @@ use windlass_checkpoint::{NAMES, Tensor, metadata, write_file};
 use windlass_common::exit::Exit;
 use windlass_common::ids::VariableId;
 use windlass_common::plan::Plan;
+use windlass_worker::models::by_name;
 
 use crate::error::{Failure, OrExit, Outcome};
+use crate::run_dir::{MODEL_FILE, PLAN_FILE, read_plan};
 
-/// The values of all variables, laid end to end.
+/// Loads the parameters of the plan's model as one flat buffer.
 ///
 /// # Errors
-/// If the file cannot be read, or holds another model than the plan's.
+/// If the file cannot be read, or its tensors do not match the plan's model.
 pub(crate) fn load(file: &Path, plan: &Plan) -> Outcome<Vec<f32>> {
     let bytes = std::fs::read(file).or_fail(Exit::Input, format!("could not read {}", file.display()))?;
-    values(&bytes, plan)
-        .map_err(|problem| Failure::new(Exit::Input, format!("{}: {problem}", file.display())))
+    parse(&bytes, plan).map_err(|problem| Failure::new(Exit::Input, format!("{}: {problem}", file.display())))
 }
 
-/// What a model's file calls its classes and features; nothing if it does not say so.
+/// Loads the plan and the parameters of a trained built-in model. `path` is a run directory, which selects its final
+/// model, or a model file in a run directory.
+///
+/// # Errors
+/// If there is no such run or model, the model is not built in, or the file does not match the plan.
+pub(crate) fn load_built_in(path: &Path) -> Outcome<(Plan, Vec<f32>)> {
+    let (run, file) = match path.parent().filter(|_| path.is_file()) {
+        Some(directory) => (directory, path.to_owned()),
+        None => (path, path.join(MODEL_FILE)),
+    };
+    let failure = |message: String, hint: &str| Err(Failure::new(Exit::Input, message).with_hint(hint));
+    if !run.join(PLAN_FILE).exists() {
+        return failure(
+            format!("{} is not a run directory: it has no {PLAN_FILE}", run.display()),
+            "pass the directory that `windlass train` printed, or a model file in it",
+        );
+    }
+    let plan = read_plan(&run.join(PLAN_FILE))?;
+    if !file.exists() {
+        return failure(
+            format!("the run in {} has no final model: {MODEL_FILE} is missing", run.display()),
+            "finish the run with `windlass train --resume`, or save a model with `windlass checkpoint export`",
+        );
+    }
+    if by_name(&plan.model.name).is_err() {
+        return failure(
+            format!(
+                "the run in {} trained a custom model, and this command requires a built-in one",
+                run.display()
+            ),
+            "load the safetensors file in the program that defines the model",
+        );
+    }
+    let parameters = load(&file, &plan)?;
+    Ok((plan, parameters))
+}
+
+/// The class and feature names in a model file's metadata; empty if it has none.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 pub(crate) struct ModelNames {
     pub(crate) classes: Vec<String>,
     pub(crate) features: Vec<String>,
 }
 
-/// Reads the names in a model's file.
+/// Reads the class and feature names from a model file.
 ///
 /// # Errors
-/// If it cannot be read, or is no safetensors file.
+/// If the file cannot be read, or is not a safetensors file.
 pub(crate) fn names(file: &Path) -> Outcome<ModelNames> {
-    let unsound = || format!("{} is not a sound model", file.display());
+    let invalid = || format!("{} is not a valid model file", file.display());
     let bytes = std::fs::read(file).or_fail(Exit::Input, format!("could not read {}", file.display()))?;
-    let (_, metadata) = SafeTensors::read_metadata(&bytes).or_fail(Exit::Input, unsound())?;
+    let (_, metadata) = SafeTensors::read_metadata(&bytes).or_fail(Exit::Input, invalid())?;
     let names = metadata.metadata().as_ref().and_then(|entries| entries.get(NAMES));
-    let names = names.map(|text| serde_json::from_str(text)).transpose().or_fail(Exit::Input, unsound())?;
+    let names = names.map(|text| serde_json::from_str(text)).transpose().or_fail(Exit::Input, invalid())?;
     Ok(names.unwrap_or_default())
 }
 
-/// Writes a model as server 0 writes the result of a run.
+/// Saves a model in the format in which server 0 saves the final model.
 ///
 /// # Errors
 /// If the file cannot be written.
-pub(crate) fn write(file: &Path, plan: &Plan, values: &[f32]) -> Outcome<()> {
+pub(crate) fn write(file: &Path, plan: &Plan, parameters: &[f32]) -> Outcome<()> {
     let layout = plan.layout().or_exit(Exit::Input)?;
     let tensors = layout.variables().iter().zip(layout.ranges()).map(|(variable, range)| {
-        (variable.name.as_str(), Tensor::new(variable.shape.iter().copied(), &values[range]))
+        (variable.name.as_str(), Tensor::new(variable.shape.iter().copied(), &parameters[range]))
     });
     let bytes = safetensors::serialize(tensors, metadata(&plan.data.schema)).or_exit(Exit::System)?;
     write_file(file, &[&bytes]).or_fail(Exit::System, format!("could not write {}", file.display()))
 }
 
-fn values(bytes: &[u8], plan: &Plan) -> Result<Vec<f32>, String> {
+fn parse(bytes: &[u8], plan: &Plan) -> Result<Vec<f32>, String> {
     let tensors =
-        SafeTensors::deserialize(bytes).map_err(|e| format!("it is not a sound safetensors file: {e}"))?;
+        SafeTensors::deserialize(bytes).map_err(|e| format!("not a valid safetensors file: {e}"))?;
     let layout = plan.layout().map_err(|e| e.to_string())?;
     if let Some(unknown) = tensors.names().into_iter().find(|name| layout.find(name).is_none()) {
-        return Err(format!(
-            "it holds a variable {unknown}, which the plan's model {} does not have",
-            plan.model.name
-        ));
+        return Err(format!("unexpected tensor `{unknown}`, which the model does not have"));
     }
     let mut found = Vec::new();
     for (id, variable) in (0_u32..).map(VariableId).zip(layout.variables()) {
         let name = &variable.name;
-        let tensor = tensors
-            .tensor(name)
-            .map_err(|_| format!("it has no variable {name}, which the plan's model has"))?;
+        let tensor =
+            tensors.tensor(name).map_err(|_| format!("missing tensor `{name}`, which the model requires"))?;
         let shape: Vec<u64> = tensor.shape().iter().map(|&d| d as u64).collect();
         if shape != variable.shape {
-            return Err(format!("variable {name} has shape {shape:?}, the plan says {:?}", variable.shape));
+            return Err(format!(
+                "tensor `{name}` has shape {shape:?}, but the model expects {:?}",
+                variable.shape
+            ));
         }
         if tensor.dtype() != Dtype::F32 {
-            return Err(format!(
-                "variable {name} is of type {:?}; F32 is what this program writes and reads",
-                tensor.dtype()
-            ));
+            return Err(format!("tensor `{name}` has dtype {:?}, but only F32 is supported", tensor.dtype()));
         }
         found.push((id, tensor));
     }
-    // Memory for the values is taken only now that the file is known to be as large as the model.
-    let mut values = vec![0.0_f32; layout.total() as usize];
+    // Allocate only after the file is known to be as large as the model.
+    let mut parameters = vec![0.0_f32; layout.total() as usize];
     for (id, tensor) in found {
         let (stored, _) = tensor.data().as_chunks::<4>();
-        for (value, &bytes) in values[layout.range(id)].iter_mut().zip(stored) {
-            *value = f32::from_le_bytes(bytes);
+        for (parameter, &bytes) in parameters[layout.range(id)].iter_mut().zip(stored) {
+            *parameter = f32::from_le_bytes(bytes);
         }
     }
-    Ok(values)
+    Ok(parameters)
 }
 
 #[cfg(test)]
@@ -125,29 +159,32 @@ mod tests {
     }
 
     #[test]
-    fn values_are_laid_out_as_the_plan_says() {
+    fn parameters_are_loaded_in_the_order_of_the_plan() {
         let bytes =
             file(&[("b", Dtype::F32, &[1], &[5.0]), ("w", Dtype::F32, &[2, 2], &[1.0, 2.0, 3.0, 4.0])]);
-        assert_eq!(values(&bytes, &plan()), Ok(vec![1.0, 2.0, 3.0, 4.0, 5.0]));
+        assert_eq!(parse(&bytes, &plan()), Ok(vec![1.0, 2.0, 3.0, 4.0, 5.0]));
     }
 
     #[test]
-    fn what_is_not_the_plans_model_is_named() {
+    fn mismatched_tensors_are_rejected_by_name() {
         let (w, b) = (
             ("w", Dtype::F32, &[2_usize, 2][..], &[0.0; 4][..]),
             ("b", Dtype::F32, &[1_usize][..], &[0.0][..]),
         );
-        let error = |tensors: &[_]| values(&file(tensors), &plan()).unwrap_err();
-        assert_eq!(error(&[w]), "it has no variable b, which the plan's model has");
+        let error = |tensors: &[_]| parse(&file(tensors), &plan()).unwrap_err();
+        assert_eq!(error(&[w]), "missing tensor `b`, which the model requires");
         assert_eq!(
             error(&[w, b, ("c", b.1, b.2, b.3)]),
-            "it holds a variable c, which the plan's model own does not have"
+            "unexpected tensor `c`, which the model does not have"
         );
-        assert_eq!(error(&[("w", w.1, &[4], w.3), b]), "variable w has shape [4], the plan says [2, 2]");
+        assert_eq!(
+            error(&[("w", w.1, &[4], w.3), b]),
+            "tensor `w` has shape [4], but the model expects [2, 2]"
+        );
         assert!(error(&[("w", Dtype::I32, w.2, w.3), b]).contains("I32"));
         let whole = file(&[w, b]);
         for end in 0..whole.len() {
-            assert!(values(&whole[..end], &plan()).is_err(), "{end}");
+            assert!(parse(&whole[..end], &plan()).is_err(), "{end}");
         }
     }
 }

@@ -66,7 +66,8 @@ fn a_finished_run_goes_on_for_longer_and_others_begin_from_it() {
     windlass(path, "train -q --from run --data swapped.csv --batch 10 --passes 1 --run-dir next").well();
     let (before, begun) = (number(&second, "test_accuracy"), evaluations(&path.join("next"))[0]);
     assert!(begun.0 == 0 && (begun.1 - before).abs() < 0.021, "{begun:?} after {before}");
-    windlass(path, "train --from data.csv --data data.csv").failed(3, &["data.csv is not a sound model"]);
+    windlass(path, "train --from data.csv --data data.csv")
+        .failed(3, &["data.csv is not a valid model file"]);
 }
 
 #[test]
