@@ -1,4 +1,4 @@
-//! Shows the progress of a run that was started elsewhere.
+//! Implements `windlass watch`, which shows the progress of a run that was started elsewhere.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,75 +18,75 @@ use crate::ui::progress::ProgressReporter;
 /// Shows a run until it ends.
 ///
 /// # Errors
-/// If it cannot be reached or its data is not here; if the run fails; or if interrupted, which leaves the run
-/// alone.
+/// If the run is unreachable or fails, its data is missing, or the command is interrupted, which does not affect the
+/// run.
 pub(crate) async fn run(flags: WatchFlags) -> Outcome<()> {
     let mut interrupts = Interrupts::listen()?;
-    let address = flags.run.as_deref().or(flags.coordinator.as_deref()).expect("clap requires one of them");
-    let view = RunAddress::of(address, flags.identity.as_deref())?;
+    let run = flags.run.as_deref().or(flags.coordinator.as_deref()).expect("clap requires one of them");
+    let address = RunAddress::of(run, flags.identity.as_deref())?;
     tokio::select! {
-        outcome = watch(&flags, &view) => outcome,
+        outcome = watch(&flags, &address) => outcome,
         () = interrupts.next() => Err(interrupted()),
     }
 }
 
-async fn watch(flags: &WatchFlags, view: &RunAddress) -> Outcome<()> {
+async fn watch(flags: &WatchFlags, address: &RunAddress) -> Outcome<()> {
     let mut show = ProgressReporter::new(flags.quiet);
-    show.step(&format!("waiting for the servers of the run at {}", view.coordinator));
-    let within = Duration::from_secs(flags.connect_deadline);
-    let connected = Observer::connect(&view.coordinator, &view.identity, within).await;
+    show.step(&format!("connecting to the run at {}", address.coordinator));
+    let timeout = Duration::from_secs(flags.connect_deadline);
+    let connected = Observer::connect(&address.coordinator, &address.identity, timeout).await;
     let (mut statuses, reader) = connected.or_exit(Exit::Network)?;
     let plan = statuses.plan().clone();
     show.about(&plan);
     let mut evaluator = match &flags.data {
         None => {
-            // Servers wait for an observer that can fetch values.
+            // Servers would wait for this observer to fetch its snapshots.
             drop(reader);
             None
         }
         Some(data) => {
-            let (plan_there, data) = (plan.clone(), data.clone());
-            let loading = tokio::task::spawn_blocking(move || dataset::of_plan(&plan_there, Some(&data)));
-            let scorer = loading.await.or_fail(Exit::System, "the data could not be loaded")??;
+            let (loader_plan, data) = (plan.clone(), data.clone());
+            let loading = tokio::task::spawn_blocking(move || dataset::of_plan(&loader_plan, Some(&data)));
+            let scorer = loading.await.or_fail(Exit::System, "could not load the data")??;
             Some(Evaluator::start(EvalBackend::Model(Arc::new(scorer)), plan.clone(), reader, 0)?)
         }
     };
     let stop = loop {
         tokio::select! {
-            seen = statuses.next() => match seen.or_fail(Exit::Network, "the run can no longer be seen")? {
+            seen = statuses.next() => match seen.or_fail(Exit::Network, "lost the connection to the run")? {
                 Seen::Status(status) => show.status(&status),
                 Seen::Stopped(stop) => break stop,
             },
-            scored = next_of(&mut evaluator) => match scored {
+            scored = next_or_pending(&mut evaluator) => match scored {
                 Some(scored) => show.scored(&scored),
                 None => evaluator = None,
             },
         }
     };
-    // An evaluation under way is still shown. That there will be no more is not.
-    while let Some(scored) = next_of_started(&mut evaluator).await {
+    // Show evaluations that are still in progress, but not the errors caused by the servers exiting.
+    while let Some(scored) = next_or_none(&mut evaluator).await {
         if !matches!(scored, Scored::Lost(_) | Scored::Failed(_)) {
             show.scored(&scored);
         }
     }
     show.clear();
     match stop {
-        Stop::Completed => crate::ui::print(&format!("the run {} is complete\n", plan.name)),
+        Stop::Completed => crate::ui::print(&format!("run {} completed\n", plan.name)),
         Stop::Failed { reason, .. } => {
-            Err(Failure::new(Exit::Run, format!("the run {} could not go on: {reason}", plan.name)))
+            Err(Failure::new(Exit::Run, format!("run {} failed: {reason}", plan.name)))
         }
     }
 }
 
-/// The next result of the evaluator. Never resolves without one.
-async fn next_of(evaluator: &mut Option<Evaluator>) -> Option<Scored> {
+/// The next evaluation result. Never resolves if there is no evaluator.
+async fn next_or_pending(evaluator: &mut Option<Evaluator>) -> Option<Scored> {
     match evaluator {
         Some(evaluator) => evaluator.next().await,
         None => std::future::pending().await,
     }
 }
 
-/// The next result of the evaluator; `None` without one.
-async fn next_of_started(evaluator: &mut Option<Evaluator>) -> Option<Scored> {
+/// The next evaluation result; `None` if there is no evaluator.
+async fn next_or_none(evaluator: &mut Option<Evaluator>) -> Option<Scored> {
     evaluator.as_mut()?.next().await
 }

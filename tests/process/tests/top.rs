@@ -1,4 +1,4 @@
-//! Looks at runs from outside with `windlass top`, while workers are stopped and killed.
+//! Observes runs with `windlass top` while workers are stopped and killed.
 
 use std::path::Path;
 use std::time::Duration;
@@ -7,22 +7,22 @@ use rustix::process::Signal;
 use serde_json::Value;
 use windlass_process_tests::{child, pushes, send, start, text, train, until};
 
-const WITHIN: Duration = Duration::from_secs(120);
-const LOOK: Duration = Duration::from_secs(20);
+const RUN_TIMEOUT: Duration = Duration::from_secs(120);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How the run stands now; nothing if it cannot be seen.
-fn seen(run: &Path) -> Option<Value> {
+/// The current status of the run; `None` if it is unreachable.
+fn status(run: &Path) -> Option<Value> {
     let ended = start(
         "windlass",
         &["top", text(run), "--once", "--json"],
-        run.parent().expect("a run lies in a folder"),
+        run.parent().expect("a run directory has a parent"),
     )
-    .end(LOOK);
+    .end(COMMAND_TIMEOUT);
     (ended.code == Some(0)).then(|| serde_json::from_str(&ended.stdout).expect("one JSON object"))
 }
 
-fn state(seen: &Value, worker: usize) -> &str {
-    seen["workers"][worker]["state"].as_str().expect("a state is a word")
+fn state(status: &Value, worker: usize) -> &str {
+    status["workers"][worker]["state"].as_str().expect("a state is a string")
 }
 
 fn is_closed(run: &Path) -> bool {
@@ -30,21 +30,21 @@ fn is_closed(run: &Path) -> bool {
 }
 
 #[test]
-fn a_stopped_worker_is_silent_and_waited_for_until_it_goes_on() {
-    let folder = tempfile::tempdir().unwrap();
-    let run = folder.path().join("run");
+fn a_stopped_worker_is_shown_as_silent_and_blocking_until_it_continues() {
+    let directory = tempfile::tempdir().unwrap();
+    let run = directory.path().join("run");
     let flags =
         "--mode sync --model softmax --workers 3 --passes 1 --link-rate 20mbit --lease 3 --restarts 0";
     let running = train(&run, flags);
     let worker = child(running.id(), "worker-1", None);
     pushes(&run, 30);
-    let quiet = seen(&run).unwrap();
+    let quiet = status(&run).unwrap();
     assert_eq!((&quiet["format"], &quiet["phase"]), (&Value::from(1), &Value::from("training")));
     assert_eq!(quiet["advice"], Value::Array(Vec::new()), "{quiet}");
     send(worker, Signal::STOP);
     let silent = until("worker 1 is silent and waited for", || {
-        let seen = seen(&run)?;
-        (state(&seen, 1) == "silent" && seen["blocked"].as_array()?.len() >= 2).then_some(seen)
+        let status = status(&run)?;
+        (state(&status, 1) == "silent" && status["blocked"].as_array()?.len() >= 2).then_some(status)
     });
     assert!(silent["workers"][1]["silent_us"].as_u64().unwrap() >= 3_000_000, "{silent}");
     let mut waiters = Vec::new();
@@ -61,62 +61,60 @@ fn a_stopped_worker_is_silent_and_waited_for_until_it_goes_on() {
     assert!(advice.contains("Worker 0 and worker 2 wait for it."), "{advice}");
     assert!(silent["waiting"].as_str().unwrap().starts_with("waiting for worker 1 ("), "{silent}");
     send(worker, Signal::CONT);
-    until("worker 1 goes on and nothing is wrong", || {
-        let seen = seen(&run)?;
-        (state(&seen, 1) == "active" && seen["advice"] == Value::Array(Vec::new())).then_some(())
+    until("worker 1 continues and no problem is reported", || {
+        let status = status(&run)?;
+        (state(&status, 1) == "active" && status["advice"] == Value::Array(Vec::new())).then_some(())
     });
-    running.end(WITHIN).well();
+    running.end(RUN_TIMEOUT).well();
     assert!(is_closed(&run));
     let flags = ["top", text(&run)];
-    start("windlass", &flags, folder.path()).end(LOOK).failed(3, &["is not under way"]);
+    start("windlass", &flags, directory.path()).end(COMMAND_TIMEOUT).failed(3, &["is not under way"]);
 }
 
 #[test]
-fn a_killed_worker_is_dead_and_an_elastic_run_goes_on_to_its_end() {
-    let folder = tempfile::tempdir().unwrap();
-    let run = folder.path().join("run");
+fn a_killed_worker_is_shown_as_dead_and_an_elastic_run_completes() {
+    let directory = tempfile::tempdir().unwrap();
+    let run = directory.path().join("run");
     let running = train(
         &run,
         "--mode async --membership elastic --model softmax --workers 3 --passes 1 --link-rate 20mbit --restarts 0",
     );
     let worker = child(running.id(), "worker-2", None);
     pushes(&run, 30);
-    let watching = start("windlass", &["top", text(&run)], folder.path());
+    let watching = start("windlass", &["top", text(&run)], directory.path());
     send(worker, Signal::KILL);
-    let dead = until("worker 2 is dead", || seen(&run).filter(|seen| state(seen, 2) == "dead"));
+    let dead = until("worker 2 is dead", || status(&run).filter(|status| state(status, 2) == "dead"));
     assert_eq!(dead["workers"][2]["member"], false, "{dead}");
     let advice = dead["advice"][0].as_str().unwrap();
     assert!(advice.starts_with("Worker 2 is dead (") && advice.contains("SIGKILL"), "{advice}");
     assert!(advice.contains("the training goes on without it"), "{advice}");
-    running.end(WITHIN).well();
-    let watched = watching.end(LOOK).well();
+    running.end(RUN_TIMEOUT).well();
+    let watched = watching.end(COMMAND_TIMEOUT).well();
     assert!(watched.stdout.contains("\nWorker 2 is dead ("), "{}", watched.stdout);
-    assert!(
-        watched.stdout.ends_with("\nThe run is complete.\nthe run run is complete\n"),
-        "{}",
-        watched.stdout
-    );
-    assert!(!watched.stdout.contains('\x1b'), "no escapes where there is no terminal");
+    assert!(watched.stdout.ends_with("\nThe run completed.\nrun run completed\n"), "{}", watched.stdout);
+    assert!(!watched.stdout.contains('\x1b'), "no escape sequences without a terminal");
 }
 
 #[test]
-fn a_run_that_fails_or_vanishes_ends_top_with_the_reason() {
-    let folder = tempfile::tempdir().unwrap();
-    let run = folder.path().join("run");
+fn top_exits_with_the_reason_when_a_run_fails_or_disappears() {
+    let directory = tempfile::tempdir().unwrap();
+    let run = directory.path().join("run");
     let running = train(&run, "--mode sync --model softmax --workers 2 --passes 1000 --link-rate 20mbit");
     pushes(&run, 20);
     let [top, watch] =
-        ["top", "watch"].map(|command| start("windlass", &[command, text(&run)], folder.path()));
-    until("both look on", || (seen(&run)?["phase"] == "training").then_some(()));
-    std::fs::copy(run.join("observer.pem"), folder.path().join("observer.pem")).unwrap();
+        ["top", "watch"].map(|command| start("windlass", &[command, text(&run)], directory.path()));
+    until("the run is training", || (status(&run)?["phase"] == "training").then_some(()));
+    std::fs::copy(run.join("observer.pem"), directory.path().join("observer.pem")).unwrap();
     let address = std::fs::read_to_string(run.join("coordinator")).unwrap();
     running.signal(Signal::INT);
-    assert_eq!(running.end(LOOK).code, Some(130));
+    assert_eq!(running.end(COMMAND_TIMEOUT).code, Some(130));
     assert!(is_closed(&run));
-    for looking in [top, watch] {
-        looking.end(LOOK).failed(5, &["the run run could not go on"]);
+    for observer in [top, watch] {
+        observer.end(COMMAND_TIMEOUT).failed(5, &["run run failed"]);
     }
     let flags = ["top", address.trim(), "--identity", "observer.pem", "--connect-deadline", "1"];
-    start("windlass", &flags, folder.path()).end(LOOK).failed(4, &[address.trim(), "cannot be seen"]);
-    start("windlass", &flags[..2], folder.path()).end(LOOK).failed(2, &["--identity FILE"]);
+    start("windlass", &flags, directory.path())
+        .end(COMMAND_TIMEOUT)
+        .failed(4, &[address.trim(), "could not connect"]);
+    start("windlass", &flags[..2], directory.path()).end(COMMAND_TIMEOUT).failed(2, &["--identity FILE"]);
 }

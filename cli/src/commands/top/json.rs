@@ -1,4 +1,4 @@
-//! Writes the status of a run as JSON, in a format that other tools may rely on.
+//! Serializes the status of a run in a stable JSON format.
 
 use serde::Serialize;
 use windlass_common::exit::Exit;
@@ -7,11 +7,11 @@ use windlass_common::wire::Status;
 
 use crate::error::{OrExit, Outcome};
 
-/// The version of the format. It grows when a field is removed or changes its meaning, not when one is added.
+/// The version of the format. It increases when a field is removed or changes meaning, but not when one is added.
 const FORMAT: u32 = 1;
 
 #[derive(Serialize)]
-struct View<'a> {
+struct Record<'a> {
     format: u32,
     run: &'a str,
     mode: &'static str,
@@ -22,10 +22,10 @@ struct View<'a> {
 /// The status as one JSON object, without a line break.
 ///
 /// # Errors
-/// None that is known: every status can be written.
+/// If serialization fails, which no known status causes.
 pub(super) fn line(status: &Status, plan: &Plan) -> Outcome<String> {
-    serde_json::to_string(&View { format: FORMAT, run: &plan.name, mode: plan.mode.name(), status })
-        .or_fail(Exit::System, "the status could not be written as JSON")
+    serde_json::to_string(&Record { format: FORMAT, run: &plan.name, mode: plan.mode.name(), status })
+        .or_fail(Exit::System, "could not serialize the status as JSON")
 }
 
 #[cfg(test)]
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_field_stands_where_the_format_says() {
+    fn json_output_matches_format_1() {
         let mut status = status(2);
         status.workers[1] = WorkerStatus { silent_us: None, staleness: None, ..worker(1, WorkerState::Dead) };
         status.shards = vec![shard(0)];
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn phases_and_states_are_words_in_lower_case() {
+    fn phases_and_states_are_lowercase_words() {
         let phases = [Phase::Gathering, Phase::Training, Phase::Finishing, Phase::Done, Phase::Failed];
         assert_eq!(
             phases.map(|phase| phase.to_string()),

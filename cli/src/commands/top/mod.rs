@@ -1,4 +1,4 @@
-//! Shows a run live: its workers, its shards, which process waits for which, and what to do.
+//! Implements `windlass top`, a live view of a run's workers, shards and problems.
 
 mod json;
 mod screen;
@@ -19,187 +19,174 @@ use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::launcher::signals::Interrupts;
 use crate::run_dir::discovery::RunAddress;
 use crate::ui::pace::Pace;
-use screen::{Size, screen};
-use terminal::Terminal;
+use screen::{Size, render};
+use terminal::FullScreen;
 
-/// Time between two statuses where there is no live screen.
-const PRINT_EVERY: Duration = Duration::from_secs(1);
-/// Characters in a line where there is no terminal.
-const WIDTH: usize = 110;
+/// The time between two statuses when they are printed instead of drawn.
+const PRINT_INTERVAL: Duration = Duration::from_secs(1);
+/// The line width when standard output is not a terminal.
+const DEFAULT_WIDTH: usize = 110;
 const CTRL_C: u8 = 3;
 
-/// Time between two attempts to connect to a run that is about to go on from a checkpoint, and the time each
-/// may take.
-const AGAIN_EVERY: Duration = Duration::from_millis(200);
-const AGAIN: Duration = Duration::from_secs(5);
+/// The time between two attempts to reconnect to a run that is recovering from a checkpoint.
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(200);
+/// The timeout of each such attempt.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECTION_LOST: &str = "lost the connection to the run";
 
-/// Shows a run until it ends, or once. A run with checkpoints is looked for again when its coordinator is
-/// gone.
+/// Shows a run until it ends, or once. If a run with checkpoints loses its coordinator, this reconnects.
 ///
 /// # Errors
-/// If the run cannot be reached or is lost; if it fails; or if interrupted, which leaves the run alone.
+/// If the run is unreachable or fails, or if the command is interrupted, which does not affect the run.
 pub(crate) async fn run(flags: TopFlags) -> Outcome<()> {
     let mut interrupts = Interrupts::listen()?;
-    let view = RunAddress::of(&flags.run.address, flags.run.identity.as_deref())?;
-    let within = Duration::from_secs(flags.connect_deadline);
+    let address = RunAddress::of(&flags.run.address, flags.run.identity.as_deref())?;
+    let timeout = Duration::from_secs(flags.connect_deadline);
     let connected = tokio::select! {
-        connected = Observer::watch(&view.coordinator, &view.identity, within) => connected,
+        connected = Observer::watch(&address.coordinator, &address.identity, timeout) => connected,
         () = interrupts.next() => return Err(interrupted()),
     };
     let statuses =
-        connected.or_fail(Exit::Network, format!("the run {} cannot be seen", flags.run.address))?;
+        connected.or_fail(Exit::Network, format!("could not connect to run {}", flags.run.address))?;
     let plan = statuses.plan().clone();
-    let is_live = std::io::stdout().is_terminal() && !flags.once && !flags.json;
-    let medium = match flags.json {
-        true => Medium::Json,
-        false if is_live => Medium::Live(Terminal::take()),
-        false => Medium::Text,
+    let output = match flags.json {
+        true => Output::Json,
+        false if std::io::stdout().is_terminal() && !flags.once => Output::Screen(FullScreen::enter()),
+        false => Output::Text,
     };
-    let top = Top { plan, medium, pace: Pace::default(), began: Instant::now(), printed: None };
-    top.show(statuses, &flags, &mut interrupts).await
+    let top = Top { plan, output, pace: Pace::default(), started_at: Instant::now(), printed_at: None };
+    top.follow(statuses, &flags, &mut interrupts).await
 }
 
-/// Connects again to a run that was lost, for as long as the run may wait for its servers.
-async fn seen_again(flags: &TopFlags, plan: &Plan, lost: ClientError) -> Outcome<StatusStream> {
-    let within = plan.cluster.join_deadline_s.max(flags.connect_deadline);
-    let deadline = Instant::now() + Duration::from_secs(within);
-    // The files that lead to the run are removed when it ends. A resumed run writes them anew.
-    while let (true, Ok(view)) =
-        (Instant::now() < deadline, RunAddress::of(&flags.run.address, flags.run.identity.as_deref()))
+/// Reconnects after the connection was lost, for as long as the run may wait for its servers.
+async fn reconnect(flags: &TopFlags, plan: &Plan, cause: ClientError) -> Outcome<StatusStream> {
+    let timeout = Duration::from_secs(plan.cluster.join_deadline_s.max(flags.connect_deadline));
+    let started_at = Instant::now();
+    // The discovery files are removed when the run ends, and written again when it resumes.
+    while started_at.elapsed() < timeout
+        && let Ok(address) = RunAddress::of(&flags.run.address, flags.run.identity.as_deref())
     {
-        match Observer::watch(&view.coordinator, &view.identity, AGAIN).await {
+        match Observer::watch(&address.coordinator, &address.identity, RECONNECT_TIMEOUT).await {
             Ok(statuses) => return Ok(statuses),
             Err(ClientError::Ended(_)) => break,
-            Err(_) => tokio::time::sleep(AGAIN_EVERY).await,
+            Err(_) => tokio::time::sleep(RECONNECT_INTERVAL).await,
         }
     }
-    Err(lost).or_fail(Exit::Network, "the run can no longer be seen")
+    Err(cause).or_fail(Exit::Network, CONNECTION_LOST)
 }
 
-/// Whether the run goes on from a checkpoint when a server is lost.
-fn goes_back(plan: &Plan, last: Option<&Status>) -> bool {
-    let has_one = last.is_some_and(|status| status.checkpoints.newest.is_some());
-    plan.checkpoints.every != Every::Never || has_one
+/// Whether the run recovers from a checkpoint when it loses a server.
+fn can_recover(plan: &Plan, last: Option<&Status>) -> bool {
+    let has_checkpoint = last.is_some_and(|status| status.checkpoints.newest.is_some());
+    plan.checkpoints.every != Every::Never || has_checkpoint
 }
 
-/// A run, and the way it is shown.
+/// The state of the command.
 struct Top {
     plan: Plan,
-    medium: Medium,
+    output: Output,
     pace: Pace,
-    began: Instant,
+    started_at: Instant,
     /// When the last status was printed.
-    printed: Option<Instant>,
+    printed_at: Option<Instant>,
 }
 
-enum Medium {
-    Live(Terminal),
+enum Output {
+    Screen(FullScreen),
     Text,
     Json,
 }
 
 impl Top {
-    async fn show(
+    async fn follow(
         mut self,
         mut statuses: StatusStream,
         flags: &TopFlags,
         interrupts: &mut Interrupts,
     ) -> Outcome<()> {
         let mut last: Option<Status> = None;
-        let mut lost: Option<ClientError> = None;
+        let mut disconnect: Option<ClientError> = None;
         loop {
-            let seeing = async {
-                if let Some(lost) = lost.take() {
-                    statuses = seen_again(flags, &self.plan, lost).await?;
+            let receive = async {
+                if let Some(cause) = disconnect.take() {
+                    statuses = reconnect(flags, &self.plan, cause).await?;
                 }
-                Ok(statuses.next().await)
+                Outcome::Ok(statuses.next().await)
             };
-            let seen = tokio::select! {
-                seen = seeing => seen?,
-                key = key_of(&mut self.medium) => match key {
-                    b'q' | b'Q' => return Ok(()),
-                    CTRL_C => return Err(interrupted()),
-                    _ => continue,
-                },
+            let received = tokio::select! {
+                received = receive => received?,
+                quit = wait_for_quit(&mut self.output) => return quit,
                 () = interrupts.next() => return Err(interrupted()),
             };
             // Returning an error drops `self`, which restores the terminal before the error is printed.
-            let seen = match seen {
-                Err(error) if goes_back(&self.plan, last.as_ref()) && !flags.once => {
-                    lost = Some(error);
+            let update = match received {
+                Err(error) if can_recover(&self.plan, last.as_ref()) && !flags.once => {
+                    disconnect = Some(error);
                     continue;
                 }
-                seen => seen.or_fail(Exit::Network, "the run can no longer be seen")?,
+                received => received.or_fail(Exit::Network, CONNECTION_LOST)?,
             };
-            match seen {
+            match update {
                 Seen::Status(status) => {
                     if last.as_ref().is_some_and(|l| l.checkpoints.lineage != status.checkpoints.lineage) {
                         self.pace = Pace::default();
                     }
                     if status.phase == Phase::Training {
-                        self.pace.add(self.began.elapsed().as_secs_f64(), &status);
+                        self.pace.add(self.started_at.elapsed().as_secs_f64(), &status);
                     }
                     if flags.once {
                         return self.print(&status);
                     }
-                    self.status(&status)?;
+                    self.show(&status)?;
                     last = Some(*status);
                 }
-                Seen::Stopped(stop) => return self.stopped(last, stop),
+                Seen::Stopped(stop) => return self.finish(last, stop),
             }
         }
     }
 
-    fn status(&mut self, status: &Status) -> Outcome<()> {
-        if let Medium::Live(terminal) = &self.medium {
+    fn show(&mut self, status: &Status) -> Outcome<()> {
+        if let Output::Screen(screen) = &self.output {
             let size = terminal::size().unwrap_or(Size { width: 80, height: 24 });
-            terminal.draw(&screen(status, &self.plan, &self.pace, size));
-            return Ok(());
-        }
-        if self.printed.is_none_or(|printed| printed.elapsed() >= PRINT_EVERY) {
-            if self.printed.is_some() && matches!(self.medium, Medium::Text) {
-                crate::ui::print("\n")?;
-            }
-            self.printed = Some(Instant::now());
-            return self.print(status);
+            screen.draw(&render(status, &self.plan, &self.pace, size));
+        } else if self.printed_at.is_none_or(|at| at.elapsed() >= PRINT_INTERVAL) {
+            self.print(status)?;
         }
         Ok(())
     }
 
-    /// Prints the whole status, in as many lines as it takes.
-    fn print(&self, status: &Status) -> Outcome<()> {
-        if let Medium::Json = self.medium {
+    /// Prints the full status, without a limit on the number of lines.
+    fn print(&mut self, status: &Status) -> Outcome<()> {
+        let separator = if self.printed_at.replace(Instant::now()).is_some() { "\n" } else { "" };
+        if let Output::Json = self.output {
             return crate::ui::print(&format!("{}\n", json::line(status, &self.plan)?));
         }
-        let width = terminal::size().map_or(WIDTH, |size| size.width);
-        let lines = screen(status, &self.plan, &self.pace, Size { width, height: 10_000 });
-        crate::ui::print(&terminal::text(&lines, terminal::has_colour()))
+        let width = terminal::size().map_or(DEFAULT_WIDTH, |size| size.width);
+        let lines = render(status, &self.plan, &self.pace, Size { width, height: 10_000 });
+        crate::ui::print(&format!("{separator}{}", terminal::to_text(&lines, terminal::use_color())))
     }
 
-    /// Leaves the last screen where it can be read, and says how the run ended.
-    fn stopped(mut self, last: Option<Status>, stop: Stop) -> Outcome<()> {
-        if let Medium::Live(_) = self.medium {
-            self.medium = Medium::Text;
+    /// Prints the last status to the normal screen, where it stays visible, and reports how the run ended.
+    fn finish(mut self, last: Option<Status>, stop: Stop) -> Outcome<()> {
+        if let Output::Screen(_) = self.output {
+            self.output = Output::Text;
         }
         if let Some(last) = last {
-            if self.printed.is_some() && matches!(self.medium, Medium::Text) {
-                crate::ui::print("\n")?;
-            }
-            self.print(&ended(last, &stop))?;
+            self.print(&final_status(last, &stop))?;
         }
         let name = &self.plan.name;
         match stop {
-            Stop::Completed if matches!(self.medium, Medium::Json) => Ok(()),
-            Stop::Completed => crate::ui::print(&format!("the run {name} is complete\n")),
+            Stop::Completed if matches!(self.output, Output::Json) => Ok(()),
+            Stop::Completed => crate::ui::print(&format!("run {name} completed\n")),
             Stop::Failed { reason, .. } => {
-                Err(Failure::new(Exit::Run, format!("the run {name} could not go on: {reason}")))
+                Err(Failure::new(Exit::Run, format!("run {name} failed: {reason}")))
             }
         }
     }
 }
 
-/// The last status with the end of the run, which may have come before a status could say so.
-fn ended(mut status: Status, stop: &Stop) -> Status {
+/// The last status, updated with the run's outcome. A run may end before it sends a status with that outcome.
+fn final_status(mut status: Status, stop: &Stop) -> Status {
     (status.phase, status.waiting) = match stop {
         Stop::Completed => (Phase::Done, String::new()),
         Stop::Failed { reason, .. } => (Phase::Failed, reason.clone()),
@@ -209,11 +196,15 @@ fn ended(mut status: Status, stop: &Stop) -> Status {
     status
 }
 
-/// Waits for the next key, for ever where there is no keyboard.
-async fn key_of(medium: &mut Medium) -> u8 {
-    match medium {
-        Medium::Live(terminal) => terminal.key().await,
-        Medium::Text | Medium::Json => std::future::pending().await,
+/// Waits for `q` or Ctrl-C and returns the command's result. Never resolves if there is no keyboard.
+async fn wait_for_quit(output: &mut Output) -> Outcome<()> {
+    let Output::Screen(screen) = output else { return std::future::pending().await };
+    loop {
+        match screen.next_key().await {
+            b'q' | b'Q' => return Ok(()),
+            CTRL_C => return Err(interrupted()),
+            _ => {}
+        }
     }
 }
 

@@ -1,34 +1,33 @@
-//! Lays text out in lines: tables that drop columns where it is narrow, and sentences that wrap between
-//! words.
+//! Fits tables and sentences to the width of the terminal.
 
-/// What a line means, which decides its colour.
+/// The severity of a line, which determines its color.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Tone {
+pub(super) enum Severity {
     #[default]
-    Plain,
+    Normal,
     /// Something needs attention.
     Warning,
-    /// Something is lost.
-    Bad,
+    /// A process or the run has failed.
+    Error,
 }
 
-/// A line of a screen.
+/// A line of output.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Line {
     pub(super) text: String,
-    pub(super) tone: Tone,
+    pub(super) severity: Severity,
 }
 
 impl Line {
     pub(super) fn plain(text: impl Into<String>) -> Self {
-        Self { text: text.into(), tone: Tone::Plain }
+        Self { text: text.into(), severity: Severity::Normal }
     }
 }
 
 /// A column of a table.
 pub(super) struct Column {
     pub(super) title: &'static str,
-    /// Columns with the largest rank are dropped first where it is narrow.
+    /// If the table is too wide, the column with the highest rank is dropped first.
     pub(super) rank: u8,
     pub(super) is_left: bool,
     pub(super) cells: Vec<String>,
@@ -40,7 +39,7 @@ impl Column {
         Self { title, rank, is_left: false, cells: cells.collect() }
     }
 
-    /// A column of words, aligned to the left.
+    /// A column of text, aligned to the left.
     pub(super) fn left(title: &'static str, rank: u8, cells: impl Iterator<Item = String>) -> Self {
         Self { title, rank, is_left: true, cells: cells.collect() }
     }
@@ -51,8 +50,8 @@ impl Column {
     }
 }
 
-/// The heading, and a line for each tone. The lines are no wider than `width`, unless a single column is.
-pub(super) fn table(mut columns: Vec<Column>, tones: &[Tone], width: usize) -> Vec<Line> {
+/// Formats the header and one row per severity. Lines exceed `width` only if a single column does.
+pub(super) fn table(mut columns: Vec<Column>, severities: &[Severity], width: usize) -> Vec<Line> {
     columns.retain(|c| c.cells.iter().any(|cell| !cell.is_empty()));
     let total = |columns: &[Column]| columns.iter().map(|c| c.width() + 2).sum::<usize>().saturating_sub(2);
     while columns.len() > 1 && total(&columns) > width {
@@ -67,23 +66,22 @@ pub(super) fn table(mut columns: Vec<Column>, tones: &[Tone], width: usize) -> V
         cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
     };
     let mut lines = vec![Line::plain(line(&|c| c.title.to_owned()))];
-    lines.extend(tones.iter().enumerate().map(|(row, &tone)| {
+    lines.extend(severities.iter().enumerate().map(|(row, &severity)| {
         let cell = |c: &Column| c.cells.get(row).cloned().unwrap_or_default();
-        Line { text: line(&cell), tone }
+        Line { text: line(&cell), severity }
     }));
     lines
 }
 
-/// The text, cut to this width and marked with an ellipsis if it is longer.
-pub(super) fn fit(text: &str, width: usize) -> String {
+/// Truncates text to `width` characters, ending with an ellipsis.
+pub(super) fn truncate(text: &str, width: usize) -> String {
     match text.chars().count() > width {
         true => text.chars().take(width.saturating_sub(1)).chain(['…']).collect(),
         false => text.to_owned(),
     }
 }
 
-/// The sentence in lines of this width. A word that is longer has a line to itself. Further lines are
-/// indented.
+/// Wraps a sentence at `width` and indents the continuation lines. A longer word gets its own line.
 pub(super) fn wrap(sentence: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in sentence.split_whitespace() {
@@ -104,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_give_way_by_their_rank() {
+    fn columns_are_dropped_by_rank() {
         let columns = || {
             let cells = |cells: [&'static str; 2]| cells.into_iter().map(str::to_owned);
             vec![
@@ -115,8 +113,8 @@ mod tests {
             ]
         };
         let text = |width| {
-            let lines = table(columns(), &[Tone::Plain, Tone::Bad], width);
-            assert_eq!(lines[2].tone, Tone::Bad);
+            let lines = table(columns(), &[Severity::Normal, Severity::Error], width);
+            assert_eq!(lines[2].severity, Severity::Error);
             lines.into_iter().map(|l| l.text).collect::<Vec<_>>()
         };
         assert_eq!(
@@ -128,10 +126,10 @@ mod tests {
     }
 
     #[test]
-    fn sentences_are_broken_between_words() {
+    fn sentences_wrap_between_words() {
         assert_eq!(wrap("one two three", 7), ["one two", "  three"]);
         assert_eq!(wrap("one two three", 80), ["one two three"]);
         assert_eq!(wrap("incomprehensible word", 5), ["incomprehensible", "  word"]);
-        assert_eq!([fit("short", 5), fit("longer", 5)], ["short", "long…"]);
+        assert_eq!([truncate("short", 5), truncate("longer", 5)], ["short", "long…"]);
     }
 }

@@ -1,57 +1,43 @@
-//! Takes over the terminal for whole screens, and restores it on every way out.
+//! Switches the terminal to full-screen mode, and restores it on every exit path.
 
-use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Read, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::Mutex;
-use rustix::termios::{
-    LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetwinsize, tcsetattr,
-};
+use crossterm::style::{Print, Stylize};
+use crossterm::terminal::{self, Clear, ClearType, EnterAlternateScreen, LeaveAlternateScreen};
+use crossterm::{cursor, execute, queue};
 use tokio::sync::mpsc;
 
 use super::screen::Size;
-use super::table::{Line, Tone};
+use super::table::{Line, Severity};
 
-/// The settings of the terminal before it was taken over; `None` while it is not. They are static, because a
-/// panic in any thread ends the program and has to restore them.
-static TAKEN: Mutex<Option<Before>> = Mutex::new(None);
+/// Whether the terminal has to be restored. It is static because the panic hook restores the terminal too.
+static IS_FULL_SCREEN: AtomicBool = AtomicBool::new(false);
 
-struct Before {
-    /// `None` if standard input is no terminal.
-    modes: Option<Termios>,
-}
-
-/// The terminal, taken over.
-pub(super) struct Terminal {
-    has_colour: bool,
+/// A terminal in full-screen mode. Write errors are ignored, because a closed terminal is reported by SIGHUP.
+pub(super) struct FullScreen {
+    use_color: bool,
+    /// `None` if standard input is not a terminal or has been closed.
     keys: Option<mpsc::Receiver<u8>>,
 }
 
-impl Terminal {
-    /// Switches to the alternate screen. Keys arrive at once and are not echoed.
-    pub(super) fn take() -> Self {
-        let stdin = io::stdin();
-        let modes = tcgetattr(&stdin).ok().filter(|before| {
-            let mut raw = before.clone();
-            // Ctrl-C arrives as a key, and Ctrl-Z cannot leave a shell on this screen.
-            raw.local_modes -= LocalModes::ICANON | LocalModes::ECHO | LocalModes::ISIG | LocalModes::IEXTEN;
-            raw.special_codes[SpecialCodeIndex::VMIN] = 1;
-            raw.special_codes[SpecialCodeIndex::VTIME] = 0;
-            tcsetattr(&stdin, OptionalActions::Now, &raw).is_ok()
-        });
-        let keys = modes.is_some().then(keys);
-        *TAKEN.lock() = Some(Before { modes });
-        let report = std::panic::take_hook();
+impl FullScreen {
+    /// Enters the alternate screen. In raw mode Ctrl-C arrives as a key, and Ctrl-Z cannot suspend the program
+    /// and leave the shell on this screen.
+    pub(super) fn enter() -> Self {
+        let is_raw = io::stdin().is_terminal() && terminal::enable_raw_mode().is_ok();
+        IS_FULL_SCREEN.store(true, Ordering::SeqCst);
+        let default_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
-            give_back();
-            report(panic);
+            restore();
+            default_hook(panic);
         }));
-        write("\x1b[?1049h\x1b[?25l");
-        Self { has_colour: has_colour(), keys }
+        let _ = execute!(io::stdout(), EnterAlternateScreen, cursor::Hide);
+        Self { use_color: use_color(), keys: is_raw.then(read_keys) }
     }
 
-    /// Waits for the next key, for ever if there is no keyboard.
-    pub(super) async fn key(&mut self) -> u8 {
+    /// Waits for the next key. Never resolves if there is no keyboard.
+    pub(super) async fn next_key(&mut self) -> u8 {
         if let Some(keys) = &mut self.keys {
             match keys.recv().await {
                 Some(key) => return key,
@@ -61,66 +47,65 @@ impl Terminal {
         std::future::pending().await
     }
 
-    /// Replaces the screen by these lines.
+    /// Replaces the contents of the screen.
     pub(super) fn draw(&self, lines: &[Line]) {
-        let body: Vec<String> = lines.iter().map(|l| styled(l, self.has_colour) + "\x1b[K").collect();
-        write(&format!("\x1b[H{}\x1b[J", body.join("\n")));
+        // A single write avoids flicker.
+        let mut frame = Vec::new();
+        for (row, line) in (0..=u16::MAX).zip(lines) {
+            // Clearing after a line that fills the row would erase its last character.
+            let text = styled(line, self.use_color);
+            let _ = queue!(frame, cursor::MoveTo(0, row), Clear(ClearType::UntilNewLine), Print(text));
+        }
+        if let Ok(below) = u16::try_from(lines.len())
+            && size().is_none_or(|size| lines.len() < size.height)
+        {
+            let _ = queue!(frame, cursor::MoveTo(0, below), Clear(ClearType::FromCursorDown));
+        }
+        let mut stdout = io::stdout().lock();
+        let _ = stdout.write_all(&frame).and_then(|()| stdout.flush());
     }
 }
 
-impl Drop for Terminal {
+impl Drop for FullScreen {
     fn drop(&mut self) {
-        give_back();
+        restore();
     }
 }
 
-/// The size of the terminal, if there is one.
+/// The size of the terminal; `None` if standard output is not a terminal.
 pub(super) fn size() -> Option<Size> {
-    let size = tcgetwinsize(io::stdout()).ok().filter(|s| s.ws_col > 0 && s.ws_row > 0)?;
-    Some(Size { width: size.ws_col.into(), height: size.ws_row.into() })
+    let size = terminal::window_size().ok().filter(|_| io::stdout().is_terminal())?;
+    (size.columns > 0 && size.rows > 0).then(|| Size { width: size.columns.into(), height: size.rows.into() })
 }
 
-/// Whether the terminal shows colours and the user wants them.
-pub(super) fn has_colour() -> bool {
+/// Whether standard output is a terminal and NO_COLOR is unset.
+pub(super) fn use_color() -> bool {
     io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
 
-/// These lines as text.
-pub(super) fn text(lines: &[Line], has_colour: bool) -> String {
-    lines.iter().fold(String::new(), |mut text, line| {
-        let _ = writeln!(text, "{}", styled(line, has_colour));
-        text
-    })
+/// Joins lines for printing.
+pub(super) fn to_text(lines: &[Line], use_color: bool) -> String {
+    lines.iter().map(|line| styled(line, use_color) + "\n").collect()
 }
 
-fn styled(line: &Line, has_colour: bool) -> String {
-    let code = match line.tone {
-        _ if !has_colour => return line.text.clone(),
-        Tone::Plain => return line.text.clone(),
-        Tone::Warning => "33",
-        Tone::Bad => "31",
-    };
-    format!("\x1b[{code}m{}\x1b[0m", line.text)
-}
-
-fn give_back() {
-    if let Some(before) = TAKEN.lock().take() {
-        write("\x1b[?25h\x1b[?1049l");
-        if let Some(modes) = before.modes {
-            // If the terminal is gone, there is nothing to restore.
-            let _ = tcsetattr(io::stdin(), OptionalActions::Now, &modes);
-        }
+fn styled(line: &Line, use_color: bool) -> String {
+    let text = line.text.as_str();
+    match line.severity {
+        Severity::Warning if use_color => text.dark_yellow().to_string(),
+        Severity::Error if use_color => text.dark_red().to_string(),
+        _ => text.to_owned(),
     }
 }
 
-/// Writes to the terminal. Errors are ignored, since a signal says so when the terminal is gone.
-fn write(text: &str) {
-    let mut stdout = io::stdout().lock();
-    let _ = stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush());
+fn restore() {
+    if IS_FULL_SCREEN.swap(false, Ordering::SeqCst) {
+        let _ = execute!(io::stdout(), cursor::Show, LeaveAlternateScreen);
+        let _ = terminal::disable_raw_mode();
+    }
 }
 
-/// The keys that are pressed. The thread that reads them blocks until the program ends.
-fn keys() -> mpsc::Receiver<u8> {
+/// Forwards key presses from a thread, which blocks on standard input until the program exits.
+fn read_keys() -> mpsc::Receiver<u8> {
     let (sender, keys) = mpsc::channel(16);
     std::thread::spawn(move || {
         for key in io::stdin().lock().bytes().map_while(Result::ok) {
@@ -137,9 +122,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn colour_is_for_lines_that_mean_something() {
-        let lines = [Line::plain("a"), Line { text: "b".into(), tone: Tone::Bad }];
-        assert_eq!(text(&lines, false), "a\nb\n");
-        assert_eq!(text(&lines, true), "a\n\x1b[31mb\x1b[0m\n");
+    fn only_warnings_and_errors_are_colored() {
+        let lines = [Line::plain("a"), Line { text: "b".into(), severity: Severity::Error }];
+        assert_eq!(to_text(&lines, false), "a\nb\n");
+        assert!(to_text(&lines, true).starts_with("a\n\x1b["));
     }
 }

@@ -1,12 +1,12 @@
-//! Tests the screens of made-up statuses.
+//! Tests rendering with synthetic statuses.
 
 use windlass_common::ids::{Incarnation, Lineage, MembershipVersion, ShardId, Step, Version, WorkerId};
-use windlass_common::plan::Plan;
+use windlass_common::plan::{OWN_MODEL, Plan};
 use windlass_common::wire::{Blocked, Phase, ShardStatus, Status, Stop, Wait, WorkerState, WorkerStatus};
 
-use super::ended;
-use super::screen::{Size, screen};
-use super::table::{Line, Tone};
+use super::final_status;
+use super::screen::{Size, render};
+use super::table::{Line, Severity};
 use crate::testing::plan_of_model;
 use crate::testing::status as progress;
 use crate::ui::pace::Pace;
@@ -17,7 +17,7 @@ pub(super) fn plan(workers: u32) -> Plan {
     plan
 }
 
-/// A run without trouble.
+/// A healthy run.
 pub(super) fn status(workers: u32) -> Status {
     let workers = (0..workers).map(|w| worker(w, WorkerState::Active)).collect();
     Status { workers, ..progress(250, 2000) }
@@ -51,8 +51,8 @@ pub(super) fn blocked(worker: u32, missing: &[u32], since_us: u64) -> Blocked {
     Blocked { shard: ShardId(0), worker: WorkerId(worker), step: Step(5), wait, since_us }
 }
 
-fn shown(status: &Status, workers: u32, width: usize, height: usize) -> Vec<Line> {
-    let lines = screen(status, &plan(workers), &Pace::default(), Size { width, height });
+fn rendered(status: &Status, workers: u32, width: usize, height: usize) -> Vec<Line> {
+    let lines = render(status, &plan(workers), &Pace::default(), Size { width, height });
     assert!(lines.len() <= height, "{} lines: {lines:#?}", lines.len());
     for line in &lines {
         assert!(line.text.chars().count() <= width, "{line:?} is wider than {width}");
@@ -65,36 +65,46 @@ fn text(lines: &[Line]) -> String {
     lines.iter().map(|line| format!("{}\n", line.text)).collect()
 }
 
-fn toned(lines: &[Line], tone: Tone) -> Vec<&str> {
-    lines.iter().filter(|l| l.tone == tone).map(|l| l.text.as_str()).collect()
+fn with_severity(lines: &[Line], severity: Severity) -> Vec<&str> {
+    lines.iter().filter(|l| l.severity == severity).map(|l| l.text.as_str()).collect()
 }
 
 #[test]
-fn a_quiet_run_says_that_nothing_is_wrong() {
+fn a_healthy_run_reports_no_problems() {
     let mut status = status(2);
     status.shards = vec![shard(0), shard(1)];
-    let lines = shown(&status, 2, 100, 40);
+    let lines = rendered(&status, 2, 100, 40);
     let expected = "\
-run: softmax, sync, 1 server, 2 shards, 2 workers                                   training, term 1
-step 2   pass 0.42 of 3.33   12.50 %
+run: softmax, sync, 1 server, 2 shards, 2 workers                            training, membership v1
+step 2   epoch 0.42 of 3.33   12.50%
 loss 0.2500   750 B up   250 B down
 
-WORKER  STATE   CLOCK  STEP  LAST WORD  STALENESS      UP    DOWN  LIFE
-     0  active      4     5      0.4 s        0.5  2.5 MB  1.0 kB     1
-     1  active      4     5      0.4 s        0.5  2.5 MB  1.0 kB     1
+WORKER  STATE   CLOCK  STEP  LAST SEEN  STALENESS    SENT  RECEIVED  INCARNATION
+     0  active      4     5      0.4 s        0.5  2.5 MB    1.0 kB            1
+     1  active      4     5      0.4 s        0.5  2.5 MB    1.0 kB            1
 
-SHARD  VERSION  OPEN STEP  QUEUE  HELD  WAITING   MEMORY  LAST WORD
+SHARD  VERSION  OPEN STEP  QUEUE  HELD  WAITING   MEMORY  LAST SEEN
     0        4          4      0     1        2  62.8 kB      0.3 s
     1        4          4      0     1        2  62.8 kB      0.3 s
 
-Nothing is wrong.
+No problems detected.
 ";
     assert_eq!(text(&lines), expected);
-    assert!(lines.iter().all(|l| l.tone == Tone::Plain));
+    assert!(lines.iter().all(|l| l.severity == Severity::Normal));
 }
 
 #[test]
-fn rounds_are_counted_where_there_are_rounds_and_time_left_is_told() {
+fn a_script_shows_no_placeholders_from_its_plan() {
+    let mut plan = plan(1);
+    (plan.model.name, plan.training.passes, plan.data.train_examples) = (OWN_MODEL.into(), f64::INFINITY, 1);
+    let status = Status { loss: Some(f32::NAN), ..status(1) };
+    let lines = render(&status, &plan, &Pace::default(), Size { width: 100, height: 30 });
+    assert!(lines[0].text.starts_with("run: custom model, sync"), "{lines:?}");
+    assert_eq!(text(&lines[1..3]), "step 2   250 examples\n750 B up   250 B down\n");
+}
+
+#[test]
+fn fedavg_shows_rounds_and_remaining_time() {
     let mut status = status(1);
     (status.rounds, status.rounds_target) = (12, 100);
     let mut plan = plan(1);
@@ -112,23 +122,23 @@ fn rounds_are_counted_where_there_are_rounds_and_time_left_is_told() {
     let mut pace = Pace::default();
     pace.add(0.0, &Status { rounds: 2, ..status.clone() });
     pace.add(5.0, &status);
-    let lines = text(&screen(&status, &plan, &pace, Size { width: 90, height: 30 }));
-    assert!(lines.contains("round 12 of 100   12.00 %   44 s left"), "{lines}");
+    let lines = text(&render(&status, &plan, &pace, Size { width: 90, height: 30 }));
+    assert!(lines.contains("round 12 of 100   12.00%   44 s left"), "{lines}");
 }
 
 #[test]
-fn the_lost_come_first_and_in_colour() {
+fn lost_workers_are_listed_first_and_highlighted() {
     let mut fixed = status(4);
     fixed.workers[2].state = WorkerState::Silent;
     fixed.workers[3].state = WorkerState::Dead;
     fixed.workers[3].silent_us = Some(83_000_000);
     fixed.advice = vec!["Worker 3 is dead.".into(), "Worker 2 has been silent for 5 s.".into()];
-    let lines = shown(&fixed, 4, 90, 24);
+    let lines = rendered(&fixed, 4, 90, 24);
     assert!(lines[5].text.starts_with("     2  silent"), "{}", text(&lines));
     assert!(lines[6].text.starts_with("     3  dead") && lines[6].text.contains("1 min 23 s"));
-    assert_eq!(toned(&lines, Tone::Bad), [&lines[6].text]);
+    assert_eq!(with_severity(&lines, Severity::Error), [&lines[6].text]);
     assert_eq!(
-        toned(&lines, Tone::Warning),
+        with_severity(&lines, Severity::Warning),
         [&lines[5].text, "Worker 3 is dead.", "Worker 2 has been silent for 5 s."]
     );
     assert_eq!(lines.last().unwrap().text, "Worker 2 has been silent for 5 s.");
@@ -136,43 +146,40 @@ fn the_lost_come_first_and_in_colour() {
     let mut elastic = fixed.clone();
     elastic.workers[3].member = false;
     elastic.workers.push(WorkerStatus { silent_us: None, ..worker(4, WorkerState::Expected) });
-    let lines = text(&shown(&elastic, 4, 90, 24));
-    assert!(lines.contains("takes no part\n"), "{lines}");
-    assert!(lines.contains("and 1 more: 1 could join\n"), "{lines}");
+    let lines = text(&rendered(&elastic, 4, 110, 24));
+    assert!(lines.contains("removed from the run\n"), "{lines}");
+    assert!(lines.contains("and 1 more: 1 not joined\n"), "{lines}");
     elastic.phase = Phase::Gathering;
-    assert!(text(&shown(&elastic, 4, 90, 24)).contains("     4  expected"));
+    assert!(text(&rendered(&elastic, 4, 90, 24)).contains("     4  expected"));
 }
 
 #[test]
-fn a_worker_that_three_wait_for_is_named_with_them() {
+fn a_straggler_is_shown_with_the_workers_it_blocks() {
     let mut status = status(5);
     let wait = |w| blocked(w, &[3], 12_000_000 + u64::from(w));
     status.blocked = [0, 1, 4].map(wait).to_vec();
     status.blocked.extend([0, 1].map(|w| Blocked { shard: ShardId(1), ..wait(w) }));
     status.blocked.push(Blocked { wait: Wait::Cohort { step: Step(4) }, ..blocked(2, &[], 90_000_000) });
-    let lines = shown(&status, 5, 110, 24);
+    let lines = rendered(&status, 5, 110, 24);
     let all = text(&lines);
     assert!(
-        lines[5].text.starts_with("     3  active") && lines[5].text.ends_with("3 wait for it, 12 s"),
+        lines[5].text.starts_with("     3  active") && lines[5].text.ends_with("blocking 3 workers for 12 s"),
         "{all}"
     );
-    assert_eq!(lines[5].tone, Tone::Warning);
-    let waits = "WHO WAITS FOR WHOM\n\
-                 workers 0, 1 and 4 wait 12 s for the push of worker 3 for step 4 (shards 0 and 1)\n\
-                 worker 2 waits 1 min 30 s for a round with its clients; round 4 has none (shard 0)\n";
+    assert_eq!(lines[5].severity, Severity::Warning);
+    let waits = "BLOCKED WORKERS\n\
+                 workers 0, 1 and 4: waiting 12 s for a push from worker 3 in step 4 (shards 0 and 1)\n\
+                 worker 2: waiting 1 min 30 s for a round that selects its clients; round 4 does not (shard 0)\n";
     assert!(all.contains(waits), "{all}");
 }
 
 #[test]
-fn the_newest_checkpoint_stands_with_the_figures() {
+fn the_header_shows_the_latest_checkpoint() {
     let mut status = status(2);
     status.checkpoints.newest = Some(crate::testing::kept(3, 200));
     status.checkpoints.lineage = Lineage(1);
-    let figures = shown(&status, 2, 100, 24).remove(2).text;
-    assert!(
-        figures.contains("250 B down   lineage 1   checkpoint 3, ") && figures.ends_with(" ago"),
-        "{figures}"
-    );
+    let stats = rendered(&status, 2, 100, 24).remove(2).text;
+    assert!(stats.contains("250 B down   lineage 1   checkpoint 3, ") && stats.ends_with(" ago"), "{stats}");
 }
 
 #[test]
@@ -181,12 +188,12 @@ fn a_full_queue_and_a_silent_shard_come_first() {
     status.shards = (0..12).map(shard).collect();
     status.shards[7].queue = 256;
     status.shards[11].silent_us = 7_000_000;
-    let lines = shown(&status, 1, 80, 20);
+    let lines = rendered(&status, 1, 80, 20);
     let all = text(&lines);
     let heading = lines.iter().position(|l| l.text.starts_with("SHARD")).unwrap();
     assert!(lines[heading + 1].text.starts_with("    7") && lines[heading + 1].text.contains("256"), "{all}");
     assert!(lines[heading + 2].text.starts_with("   11"), "{all}");
-    assert!(all.contains("more: ") && all.contains(" well\n"), "{all}");
+    assert!(all.contains("more: ") && all.contains(" healthy\n"), "{all}");
 }
 
 #[test]
@@ -197,54 +204,54 @@ fn forty_workers_fit_on_a_small_screen() {
     status.workers[17].state = WorkerState::Silent;
     status.blocked = vec![blocked(0, &[30], 4_000_000)];
     status.advice = vec!["Worker 17 is silent.".into(), "Worker 38 is dead.".into()];
-    let lines = shown(&status, 40, 80, 24);
+    let lines = rendered(&status, 40, 80, 24);
     let all = text(&lines);
     assert_eq!(lines.len(), 24, "no line is left empty: {all}");
     let order: Vec<&str> = lines[5..9].iter().map(|l| l.text.split_whitespace().next().unwrap()).collect();
     assert_eq!(order, ["17", "38", "30", "0"], "{all}");
     assert!(all.contains("and 32 more: 32 active\n"), "{all}");
     assert!(all.ends_with("Worker 17 is silent.\nWorker 38 is dead.\n"));
-    // The last lines stay even on the smallest screens.
+    // The footer is shown even on the smallest screens.
     for height in 9..24 {
-        assert!(text(&shown(&status, 40, 80, height)).ends_with("Worker 38 is dead.\n"), "{height}");
+        assert!(text(&rendered(&status, 40, 80, height)).ends_with("Worker 38 is dead.\n"), "{height}");
     }
 }
 
 #[test]
-fn narrow_screens_leave_columns_out_and_break_sentences() {
+fn narrow_screens_drop_columns_and_wrap_sentences() {
     let mut status = status(3);
     status.shards = vec![shard(0)];
     status.blocked = vec![blocked(0, &[1], 4_000_000)];
     status.advice =
-        vec!["Worker 0 waits for worker 1 since 4 s. It lives and is at step 4: look at its log.".into()];
-    let narrow = text(&shown(&status, 3, 60, 40));
-    assert!(narrow.contains("CLOCK  LAST WORD  STALENESS") && !narrow.contains("LIFE"), "{narrow}");
-    assert!(narrow.ends_with("It lives and is at\n  step 4: look at its log.\n"), "{narrow}");
-    let wide = text(&shown(&status, 3, 200, 40));
-    assert!(wide.contains("LIFE") && wide.ends_with(&format!("{}\n", status.advice[0])), "{wide}");
+        vec!["Worker 0 has waited 4 s for worker 1, which is connected and at step 4. Check its log.".into()];
+    let narrow = text(&rendered(&status, 3, 60, 40));
+    assert!(narrow.contains("CLOCK  LAST SEEN  STALENESS") && !narrow.contains("INCARNATION"), "{narrow}");
+    assert!(narrow.ends_with("which is connected and\n  at step 4. Check its log.\n"), "{narrow}");
+    let wide = text(&rendered(&status, 3, 200, 40));
+    assert!(wide.contains("INCARNATION") && wide.ends_with(&format!("{}\n", status.advice[0])), "{wide}");
 }
 
 #[test]
 fn long_advice_leaves_room_for_the_rest() {
     let mut status = status(4);
-    status.advice = (0..30).map(|n| format!("Matter {n}.")).collect();
-    let lines = shown(&status, 4, 80, 24);
-    assert_eq!(lines.last().unwrap().text, "and 19 lines more, in a larger window or with --once");
+    status.advice = (0..30).map(|n| format!("Problem {n}.")).collect();
+    let lines = rendered(&status, 4, 80, 24);
+    assert_eq!(lines.last().unwrap().text, "19 more lines; enlarge the window or use --once");
     assert!(text(&lines).contains("     3  active"));
 }
 
 #[test]
-fn the_end_is_told_whatever_was_seen_last() {
+fn the_outcome_replaces_the_last_status() {
     let mut status = status(2);
     (status.advice, status.blocked) = (vec!["Worker 1 is dead.".into()], vec![blocked(0, &[1], 4_000_000)]);
-    let done = text(&shown(&ended(status.clone(), &Stop::Completed), 2, 80, 24));
-    assert!(done.contains("done, term 1") && done.ends_with("The run is complete.\n"), "{done}");
+    let done = text(&rendered(&final_status(status.clone(), &Stop::Completed), 2, 80, 24));
+    assert!(done.contains("done, membership v1") && done.ends_with("The run completed.\n"), "{done}");
     let stop = Stop::failed("worker 1 was lost");
-    let failed = ended(status, &stop);
-    let lines = shown(&failed, 2, 80, 24);
+    let failed = final_status(status, &stop);
+    let lines = rendered(&failed, 2, 80, 24);
     assert_eq!(
         lines.last().unwrap(),
-        &Line { text: "The run has failed: worker 1 was lost".into(), tone: Tone::Bad }
+        &Line { text: "The run failed: worker 1 was lost".into(), severity: Severity::Error }
     );
     assert_eq!((failed.membership, failed.phase), (MembershipVersion(1), Phase::Failed));
 }
