@@ -1,4 +1,4 @@
-//! Asks a run to move all shards off a server, and waits until that is done.
+//! Implements `windlass drain`, which moves all shards off a server.
 
 use std::time::Duration;
 
@@ -14,88 +14,88 @@ use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::launcher::signals::Interrupts;
 use crate::run_dir::discovery::RunAddress;
 
-/// How long the coordinator may take to answer.
-const ANSWER: Duration = Duration::from_secs(10);
-/// How long the run may take to go on without the server.
-const DONE: Duration = Duration::from_secs(60);
-/// Time between two attempts to see the run.
-const AGAIN: Duration = Duration::from_millis(200);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the run may take to continue without the server.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Empties a server and waits until it has no shards.
+/// Drains a server and waits until it holds no shards.
 ///
 /// # Errors
-/// If the run cannot be seen or is not training; if the server cannot be emptied, or not in time; if
-/// interrupted.
+/// If the run is unreachable or has ended, the server cannot be drained in time, or the command is interrupted.
 pub(crate) async fn run(flags: DrainFlags) -> Outcome<()> {
     let mut interrupts = Interrupts::listen()?;
-    let view = RunAddress::of(&flags.run.address, flags.run.identity.as_deref())?;
+    let address = RunAddress::of(&flags.run.address, flags.run.identity.as_deref())?;
     tokio::select! {
-        drained = drain(&flags.run.address, &view, ServerId(flags.server)) => {
-            crate::ui::print(&format!("{}\n", drained?))
+        message = drain(&flags.run.address, &address, ServerId(flags.server)) => {
+            crate::ui::print(&format!("{}\n", message?))
         }
         () = interrupts.next() => Err(interrupted()),
     }
 }
 
-async fn drain(run: &str, view: &RunAddress, server: ServerId) -> Outcome<String> {
-    let deadline = Instant::now() + DONE;
-    let failed = |sentence: String| Failure::new(Exit::Run, sentence);
-    let mut asked = false;
-    let mut seen_at_all = false;
+async fn drain(run: &str, address: &RunAddress, server: ServerId) -> Outcome<String> {
+    let deadline = Instant::now() + DRAIN_TIMEOUT;
+    let (mut has_connected, mut has_requested) = (false, false);
     while Instant::now() < deadline {
-        let connected = Observer::watch(&view.coordinator, &view.identity, ANSWER).await;
-        let mut statuses = match connected {
-            Ok(statuses) => statuses,
-            // The run is changing to a lineage without the server, and closes all connections for that.
-            Err(_) if seen_at_all => {
-                sleep(AGAIN).await;
-                continue;
-            }
-            Err(error) => return Err(error).or_fail(Exit::Network, format!("the run {run} cannot be seen")),
-        };
-        seen_at_all = true;
+        let mut statuses =
+            match Observer::watch(&address.coordinator, &address.identity, CONNECT_TIMEOUT).await {
+                Ok(statuses) => statuses,
+                // The run closes all connections while it switches to a lineage without the server.
+                Err(_) if has_connected => {
+                    sleep(RECONNECT_INTERVAL).await;
+                    continue;
+                }
+                Err(error) => {
+                    return Err(error).or_fail(Exit::Network, format!("could not connect to run {run}"));
+                }
+            };
+        has_connected = true;
         let servers = statuses.plan().cluster.servers;
         if server.0 >= servers {
-            return Err(Failure::usage(format!("the run {run} has no {server}, only 0 to {}", servers - 1)));
+            return Err(Failure::usage(format!("run {run} has no {server}"))
+                .with_hint(format!("choose a server from 0 to {}", servers - 1)));
         }
-        while let Some(status) = next(run, &mut statuses).await? {
+        while let Some(status) = next_status(run, &mut statuses).await? {
             if status.phase != Phase::Training {
                 continue;
             }
             if status.placement.is_empty() {
-                let sentence =
-                    format!("{server} cannot be drained: the shards of the run {run} have no standbys");
-                return Err(failed(format!("{sentence}; begin it with --replicas 1")));
+                return Err(Failure::new(
+                    Exit::Run,
+                    format!("cannot drain {server}: run {run} has no standbys"),
+                )
+                .with_hint("start the run with `--replicas 1`"));
             }
-            let has =
-                |s: &&windlass_common::wire::ReplicaStatus| s.primary == server || s.standby == Some(server);
-            if !status.placement.iter().any(|s| has(&s)) {
-                let bare = status.placement.iter().filter(|s| s.standby.is_none()).count();
-                let without = match bare {
+            if !status.placement.iter().any(|shard| shard.primary == server || shard.standby == Some(server))
+            {
+                let warning = match status.placement.iter().filter(|shard| shard.standby.is_none()).count() {
                     0 => String::new(),
-                    bare => format!("; {bare} of {} shards have no standby now", status.placement.len()),
+                    count => {
+                        format!("; {count} of {} shards are left without a standby", status.placement.len())
+                    }
                 };
-                return Ok(format!("{server} has no shards any more and may be ended{without}"));
+                return Ok(format!("{server} is drained and can be stopped{warning}"));
             }
-            if !asked {
+            if !has_requested {
                 statuses.drain(server).await.or_exit(Exit::Network)?;
-                asked = true;
+                has_requested = true;
             }
         }
-        sleep(AGAIN).await;
+        sleep(RECONNECT_INTERVAL).await;
     }
-    Err(failed(format!("{server} still had shards after {} s", DONE.as_secs())))
+    Err(Failure::new(Exit::Run, format!("{server} still holds shards after {} s", DRAIN_TIMEOUT.as_secs()))
+        .with_hint("check the state of the run with `windlass top`"))
 }
 
-/// The next status; `None` when the run begins a new lineage, for which every process connects anew.
-async fn next(run: &str, statuses: &mut StatusStream) -> Outcome<Option<Box<Status>>> {
-    let failed = |sentence: String| Failure::new(Exit::Run, sentence);
-    match statuses.next().await {
-        Ok(Seen::Status(status)) if status.phase == Phase::Failed => Ok(None),
-        Ok(Seen::Status(status)) => Ok(Some(status)),
-        Ok(Seen::Stopped(Stop::Completed)) => Err(failed(format!("the run {run} is complete"))),
-        Ok(Seen::Stopped(Stop::Failed { reason, .. })) => Err(failed(reason)),
-        Err(ClientError::Rejected(reason)) => Err(failed(reason.to_string())),
-        Err(_) => Ok(None),
-    }
+/// The next status; `None` when the run starts a new lineage, which makes every process reconnect.
+async fn next_status(run: &str, statuses: &mut StatusStream) -> Outcome<Option<Box<Status>>> {
+    let message = match statuses.next().await {
+        Ok(Seen::Status(status)) => return Ok(Some(status).filter(|status| status.phase != Phase::Failed)),
+        Ok(Seen::Stopped(Stop::Completed)) => format!("run {run} has already completed"),
+        Ok(Seen::Stopped(Stop::Failed { reason, .. })) => format!("run {run} failed: {reason}"),
+        Err(ClientError::Rejected(reason)) => reason.to_string(),
+        Err(_) => return Ok(None),
+    };
+    Err(Failure::new(Exit::Run, message))
 }

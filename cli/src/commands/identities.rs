@@ -1,4 +1,4 @@
-//! Creates identities for processes that are started by hand.
+//! Implements `windlass identities`, which creates TLS identities for manually started processes.
 
 use std::path::Path;
 use std::{fs, io};
@@ -10,20 +10,20 @@ use crate::args::IdentitiesFlags;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::identities::{file, make_private, roles};
 
-/// Runs `windlass identities`, which makes identities for processes that are started by hand.
+/// Writes one identity file for each server and worker, and one for observers.
 ///
 /// # Errors
-/// If one of the files exists already, which is checked before any is written, or if one cannot be written.
+/// If a file already exists, which is checked before any is written, or if a file cannot be written.
 pub(crate) fn run(flags: &IdentitiesFlags) -> Outcome<()> {
     let all = || roles(flags.servers, flags.workers).chain([Role::Observer]);
-    if let Some(there) = all().map(|role| file(&flags.out, role)).find(|file| file.symlink_metadata().is_ok())
+    if let Some(existing) =
+        all().map(|role| file(&flags.out, role)).find(|file| file.symlink_metadata().is_ok())
     {
-        let sentence =
-            format!("{} is there already, and is not replaced; choose another --out", there.display());
-        return Err(Failure::usage(sentence));
+        return Err(Failure::usage(format!("{} already exists", existing.display()))
+            .with_hint("choose another directory with `--out`"));
     }
     make_private(&flags.out)?;
-    let authority = RunAuthority::new(&flags.name).or_fail(Exit::Usage, "--name")?;
+    let authority = RunAuthority::new(&flags.name).or_fail(Exit::Usage, "invalid `--name`")?;
     let out = flags.out.display();
     for role in all() {
         let path = file(&flags.out, role);
@@ -32,15 +32,16 @@ pub(crate) fn run(flags: &IdentitiesFlags) -> Outcome<()> {
     }
     sync(&flags.out).or_fail(Exit::System, format!("could not write to {out}"))?;
     crate::ui::print(&format!(
-        "{} identities in {out}: server-0 to server-{}, worker-0 to worker-{}, observer.\n\
-         They hold private keys. Give each process its own file and no other; no further ones can be made that fit.\n",
+        "Wrote {} identities to {out}: server-0 to server-{}, worker-0 to worker-{}, and observer.\n\
+         The files contain private keys. Give each process only its own file. The signing key is not saved, so you \
+         cannot add identities later.\n",
         all().count(),
         flags.servers - 1,
         flags.workers - 1
     ))
 }
 
-/// Syncs a file or folder, so that it survives a power failure.
+/// Flushes a file or directory to disk.
 fn sync(path: &Path) -> io::Result<()> {
     fs::File::open(path)?.sync_all()
 }
@@ -54,9 +55,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn identities_are_for_their_owner_and_never_replaced() {
-        let folder = tempfile::tempdir().unwrap();
-        let out = folder.path().join("ids");
+    fn identity_files_are_private_and_never_overwritten() {
+        let directory = tempfile::tempdir().unwrap();
+        let out = directory.path().join("ids");
         let flags = IdentitiesFlags { out: out.clone(), servers: 1, workers: 2, name: "r".into() };
         run(&flags).unwrap();
         for name in ["server-0", "worker-0", "worker-1", "observer"] {
@@ -66,6 +67,6 @@ mod tests {
         }
         let failure = run(&flags).unwrap_err();
         assert_eq!(failure.exit, Exit::Usage);
-        assert!(failure.message().contains("server-0.pem is there already"));
+        assert!(failure.message().contains("server-0.pem already exists"));
     }
 }

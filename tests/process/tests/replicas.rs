@@ -190,9 +190,9 @@ fn a_server_is_emptied_while_the_training_goes_on() {
     in_time(&run, "standbys that have all", || (count(&lines(&run), "replicated") == 3).then_some(()));
     let drain = |server| start("windlass", &["drain", server, text(&run)], folder.path()).end(WITHIN);
     drain("0").failed(5, &["it has the coordinator"]);
-    drain("7").failed(2, &["has no server 7, only 0 to 2"]);
+    drain("7").failed(2, &["has no server 7", "from 0 to 2"]);
     let drained = drain("2").well();
-    assert!(drained.stdout.contains("server 2 has no shards any more"), "{}", drained.stdout);
+    assert!(drained.stdout.contains("server 2 is drained"), "{}", drained.stdout);
     let went_on = lines(&run).into_iter().find(|line| line["event"] == "went on").unwrap();
     for seats in ["primaries", "standbys"] {
         assert!(went_on[seats].as_array().unwrap().iter().all(|server| *server != 2), "{went_on}");
