@@ -181,8 +181,16 @@ pub(crate) async fn carry_out(
 ) -> Outcome<Summary> {
     let ticks = Ticks::now();
     let Prepared { plan, directory, programs, scorer, beginning, part, script } = prepared;
-    if let Some(scorer) = scorer.as_ref().filter(|_| plan.mode.local().is_some()) {
-        clients_file::write(&directory, scorer);
+    if let Some(scorer) = scorer.as_ref().filter(|_| plan.mode.local().is_some())
+        && let Some(dealing) = scorer.dealing()
+    {
+        let names = scorer.train().groups().into_iter().flat_map(|groups| &groups.names);
+        let rows = dealing.table.rows().map(|row| row.iter().copied().map(u64::from).collect());
+        let clients = clients_file::ClientsFile {
+            names: names.take(clients_file::LISTED_MAX).cloned().collect(),
+            class_counts: rows.take(clients_file::LISTED_MAX).collect(),
+        };
+        clients_file::write(&directory, &clients);
     }
     let is_joined = part.is_some();
     let (part, observer) = part.map_or_else(|| everything(&plan), Ok)?;
