@@ -3,6 +3,7 @@
 pub(crate) mod bench;
 pub(crate) mod checkpoint;
 pub(crate) mod compare;
+pub(crate) mod dashboard;
 pub(crate) mod drain;
 pub(crate) mod eval;
 pub(crate) mod identities;
@@ -18,7 +19,6 @@ use std::time::SystemTime;
 use windlass_common::exit::Exit;
 
 use crate::args::{BenchCommand, BenchFlags, Command};
-use crate::dashboard;
 use crate::error::{OrExit, Outcome};
 use crate::launcher::train;
 

@@ -1,4 +1,4 @@
-//! Listens to the coordinator of a run for as long as somebody looks at it.
+//! Subscribes to the coordinator of a run while the dashboard receives requests for that run.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -13,16 +13,16 @@ use crate::run_dir::COORDINATOR_FILE;
 use crate::run_dir::discovery::RunAddress;
 use crate::ui::pace::Pace;
 
-/// A run that nobody has looked at for so long is watched no more.
-const UNSEEN: Duration = Duration::from_secs(10);
-const CONNECT: Duration = Duration::from_secs(2);
-/// How long the first look waits for the coordinator's first word.
-const FIRST: Duration = Duration::from_secs(1);
-const AGAIN: Duration = Duration::from_millis(500);
-/// The rates of workers are taken from the first to the last of so many samples, which is six seconds.
+/// The subscription ends when the run has not been requested for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the first request waits for the coordinator's first status.
+const FIRST_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Worker throughput is averaged over this many samples, which span six seconds.
 const SAMPLES: usize = 4;
 
-/// The profiles of a run at one moment, and its workers then.
+/// The workers and profiles of a run at one point in time.
 #[derive(Clone)]
 pub(super) struct Sample {
     pub(super) at_s: f64,
@@ -30,82 +30,84 @@ pub(super) struct Sample {
     pub(super) profiles: Arc<[Profile]>,
 }
 
-/// What a coordinator has said over one connection.
+/// What the coordinator has reported over the current connection.
 #[derive(Clone, Default)]
-pub(super) struct Heard {
+pub(super) struct LiveState {
     pub(super) status: Option<Status>,
     pub(super) pace: Pace,
-    /// The newest last.
+    /// Oldest first.
     pub(super) samples: VecDeque<Sample>,
-    /// When somebody has last looked; `None` if no task listens.
-    seen: Option<Instant>,
+    /// When the run was last requested; `None` if no subscription task is running.
+    requested_at: Option<Instant>,
 }
 
-/// The observer of one run.
+/// The status feed of one run.
 #[derive(Clone)]
-pub(super) struct Listener {
+pub(super) struct StatusFeed {
     directory: PathBuf,
-    heard: Arc<Mutex<Heard>>,
+    state: Arc<Mutex<LiveState>>,
 }
 
-impl Listener {
+impl StatusFeed {
     pub(super) fn new(directory: &Path) -> Self {
-        Self { directory: directory.to_owned(), heard: Arc::default() }
+        Self { directory: directory.to_owned(), state: Arc::default() }
     }
 
-    /// What was heard by now. Begins to listen if the run is under way. To be called on a blocking thread of the
-    /// runtime.
-    pub(super) fn heard(&self) -> Heard {
+    /// Returns the latest state, and subscribes first if the run is active. Must be called on a blocking thread of
+    /// the runtime.
+    pub(super) fn latest(&self) -> LiveState {
         let now = Instant::now();
-        if self.directory.join(COORDINATOR_FILE).exists() && self.heard.lock().seen.replace(now).is_none() {
-            tokio::spawn(self.clone().listen());
-            while self.heard.lock().samples.is_empty() && now.elapsed() < FIRST {
-                std::thread::sleep(FIRST / 40);
+        if self.directory.join(COORDINATOR_FILE).exists()
+            && self.state.lock().requested_at.replace(now).is_none()
+        {
+            tokio::spawn(self.clone().subscribe());
+            while self.state.lock().samples.is_empty() && now.elapsed() < FIRST_STATUS_TIMEOUT {
+                std::thread::sleep(FIRST_STATUS_TIMEOUT / 40);
             }
         }
-        self.heard.lock().clone()
+        self.state.lock().clone()
     }
 
-    async fn listen(self) {
-        while self.is_looked_at() {
-            self.follow().await;
+    async fn subscribe(self) {
+        while self.is_in_use() {
+            self.receive_statuses().await;
             {
-                let mut heard = self.heard.lock();
-                *heard = Heard { seen: heard.seen, ..Heard::default() };
+                let mut state = self.state.lock();
+                *state = LiveState { requested_at: state.requested_at, ..LiveState::default() };
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
-        self.heard.lock().seen = None;
+        self.state.lock().requested_at = None;
     }
 
-    fn is_looked_at(&self) -> bool {
-        self.heard.lock().seen.is_some_and(|seen| seen.elapsed() < UNSEEN)
+    fn is_in_use(&self) -> bool {
+        self.state.lock().requested_at.is_some_and(|at| at.elapsed() < IDLE_TIMEOUT)
     }
 
-    /// Follows one connection to its end.
-    async fn follow(&self) {
+    /// Connects, and receives statuses until the connection ends or the feed is no longer in use.
+    async fn receive_statuses(&self) {
         let Ok(address) = RunAddress::of(&self.directory.to_string_lossy(), None) else { return };
-        let connecting = Observer::watch_profiles(&address.coordinator, &address.identity, CONNECT);
+        let connecting = Observer::watch_profiles(&address.coordinator, &address.identity, CONNECT_TIMEOUT);
         let Ok(mut statuses) = connecting.await else { return };
-        let began = Instant::now();
-        while self.is_looked_at()
+        let connected_at = Instant::now();
+        while self.is_in_use()
             && let Ok(Seen::Status(status)) = statuses.next().await
         {
-            let (mut heard, at_s) = (self.heard.lock(), began.elapsed().as_secs_f64());
+            let (mut state, at_s) = (self.state.lock(), connected_at.elapsed().as_secs_f64());
             if status.phase == Phase::Training {
-                heard.pace.add(at_s, &status);
+                state.pace.add(at_s, &status);
             }
             if let Some(profiles) = statuses.profiles() {
-                if heard.samples.len() == SAMPLES {
-                    heard.samples.pop_front();
+                if state.samples.len() == SAMPLES {
+                    state.samples.pop_front();
                 }
-                heard.samples.push_back(Sample {
+                state.samples.push_back(Sample {
                     at_s,
                     workers: status.workers.clone(),
                     profiles: profiles.into(),
                 });
             }
-            heard.status = Some(*status);
+            state.status = Some(*status);
         }
     }
 }

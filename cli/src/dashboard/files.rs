@@ -1,4 +1,4 @@
-//! Reads of a file only what has changed.
+//! Reads files incrementally.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Seek, SeekFrom};
@@ -8,15 +8,15 @@ use std::time::SystemTime;
 
 use serde::de::DeserializeOwned;
 
-/// What tells that a file or folder has changed; `None` if there is none.
+/// The modification time and size of a file or directory; `None` if it does not exist.
 pub(super) type Stamp = Option<(SystemTime, u64)>;
 
 pub(super) fn stamp(path: &Path) -> Stamp {
-    let found = path.metadata().ok()?;
-    Some((found.modified().ok()?, found.len()))
+    let metadata = path.metadata().ok()?;
+    Some((metadata.modified().ok()?, metadata.len()))
 }
 
-/// The content of a JSON file, which is read again when it has changed.
+/// A cached JSON file that is parsed again when it changes.
 pub(super) struct JsonFile<T> {
     path: PathBuf,
     stamp: Stamp,
@@ -28,7 +28,7 @@ impl<T: DeserializeOwned> JsonFile<T> {
         Self { path, stamp: None, content: None }
     }
 
-    /// `None` if it is missing or damaged.
+    /// Returns `None` if the file is missing or invalid.
     pub(super) fn read(&mut self) -> Option<&T> {
         let now = stamp(&self.path);
         if std::mem::replace(&mut self.stamp, now) != now {
@@ -39,35 +39,35 @@ impl<T: DeserializeOwned> JsonFile<T> {
     }
 }
 
-/// Follows the lines that are added to a file, and keeps what is made of them.
+/// Follows a growing file and folds its lines into a state.
 pub(super) struct Tail<T> {
     path: PathBuf,
     inode: u64,
-    read: u64,
+    offset: u64,
     pub(super) state: T,
 }
 
 impl<T: Default> Tail<T> {
     pub(super) fn new(path: PathBuf) -> Self {
-        Self { path, inode: 0, read: 0, state: T::default() }
+        Self { path, inode: 0, offset: 0, state: T::default() }
     }
 
-    /// Gives each new line to `take`. A file that was replaced is read from its beginning, into a new state.
-    pub(super) fn follow(&mut self, mut take: impl FnMut(&mut T, &str)) {
+    /// Passes each new line to `fold`. If the file was replaced, it is read from the start into a fresh state.
+    pub(super) fn follow(&mut self, mut fold: impl FnMut(&mut T, &str)) {
         let Ok(mut file) = File::open(&self.path) else { return };
-        let Ok(found) = file.metadata() else { return };
-        if found.ino() != self.inode || found.len() < self.read {
-            (self.inode, self.read, self.state) = (found.ino(), 0, T::default());
+        let Ok(metadata) = file.metadata() else { return };
+        if metadata.ino() != self.inode || metadata.len() < self.offset {
+            (self.inode, self.offset, self.state) = (metadata.ino(), 0, T::default());
         }
-        if found.len() == self.read || file.seek(SeekFrom::Start(self.read)).is_err() {
+        if metadata.len() == self.offset || file.seek(SeekFrom::Start(self.offset)).is_err() {
             return;
         }
         let (mut reader, mut line) = (BufReader::with_capacity(1 << 16, file), Vec::new());
-        // The last line may not be whole yet.
+        // The last line may still be incomplete.
         while reader.read_until(b'\n', &mut line).is_ok() && line.ends_with(b"\n") {
-            self.read += line.len() as u64;
+            self.offset += line.len() as u64;
             if let Ok(line) = str::from_utf8(&line) {
-                take(&mut self.state, line);
+                fold(&mut self.state, line);
             }
             line.clear();
         }
@@ -81,9 +81,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_whole_line_is_taken_once() {
-        let folder = tempfile::tempdir().unwrap();
-        let (file, other) = (folder.path().join("log"), folder.path().join("other"));
+    fn each_complete_line_is_read_once() {
+        let directory = tempfile::tempdir().unwrap();
+        let (file, other) = (directory.path().join("log"), directory.path().join("other"));
         let mut tail = Tail::new(file.clone());
         let mut read = || {
             tail.follow(String::push_str);

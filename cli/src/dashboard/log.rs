@@ -1,35 +1,30 @@
-//! Follows the logs of a run, and keeps of them what is drawn.
+//! Follows the logs of a run and derives its training curves and event markers.
 
 use std::collections::VecDeque;
 use std::path::Path;
 
-use serde::Deserialize;
+use windlass_common::ids::ShardId;
 use windlass_common::plan::{Mode, Plan};
-use windlass_ps::CurvePoint;
+use windlass_common::records::{COMPLETED, CurvePoint, Evaluation, Event, EventLine, PushRecord, Summary};
 use windlass_report::live::{LivePoint, Mark, Position};
 
 use super::files::{JsonFile, Tail};
 use super::rounds::Rounds;
-use crate::evaluation::evaluator::Evaluation;
 use crate::run_dir::{EVALUATIONS_FILE, EVENTS_FILE, SUMMARY_FILE};
 
-/// The newest marks that are kept.
+/// Only this many recent markers are retained.
 const MARKS_MAX: usize = 100;
-/// In a log without points, one is made of the pushes of so many seconds, or of this part of the time so far.
-const POINT_EVERY_S: f64 = 0.25;
-const POINT_PARTS: f64 = 200.0;
+/// If a log has no `progress` events, its pushes are averaged into points at least this many seconds apart.
+const POINT_INTERVAL_MIN_S: f64 = 0.25;
+/// That interval grows to the elapsed time divided by this number.
+const POINT_INTERVAL_DIVISOR: f64 = 200.0;
 
-/// What the logs of a run tell.
+/// The event and evaluation logs of a run.
 pub(super) struct RunLog {
     events: Tail<History>,
     evaluations: Tail<Vec<Evaluation>>,
-    /// The first release wrote evaluations into the summary alone.
-    summary: JsonFile<Evaluated>,
-}
-
-#[derive(Deserialize)]
-struct Evaluated {
-    evaluations: Vec<Evaluation>,
+    /// The first release saved evaluations only in the summary.
+    summary: JsonFile<Summary>,
 }
 
 impl RunLog {
@@ -41,138 +36,124 @@ impl RunLog {
         }
     }
 
-    /// Reads what is new, and returns all that is known.
+    /// Reads the new lines and returns everything read so far. Lines that cannot be parsed are skipped.
     pub(super) fn read(&mut self, plan: &Plan) -> (&History, &[Evaluation]) {
-        self.events.follow(|history, line| history.take(line, &plan.mode));
-        self.evaluations.follow(|all, line| {
+        self.events.follow(|history, line| {
+            if let Ok(line) = serde_json::from_str(line) {
+                history.add(&line, &plan.mode);
+            }
+        });
+        self.evaluations.follow(|evaluations, line| {
             let Ok(new) = serde_json::from_str::<Evaluation>(line) else { return };
-            // A run that has gone back makes its evaluations again.
-            all.truncate(all.partition_point(|earlier| earlier.examples < new.examples));
-            all.push(new);
+            // A run repeats its evaluations after a rollback.
+            evaluations.truncate(evaluations.partition_point(|earlier| earlier.examples < new.examples));
+            evaluations.push(new);
         });
         let evaluations = match &self.evaluations.state[..] {
-            [] => self.summary.read().map_or(&[][..], |summary| &summary.evaluations),
-            some => some,
+            [] => self.summary.read().map_or(&[][..], |summary| &summary.launcher.evaluations),
+            logged => logged,
         };
         (&self.events.state, evaluations)
     }
 }
 
-/// The fields of a line of events.jsonl that curves and marks are made of.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Line {
-    at_us: u64,
-    event: String,
-    shard: u32,
-    worker: u32,
-    server: u32,
-    version: u64,
-    examples_applied: u64,
-    loss: Option<f64>,
-    staleness: Option<f64>,
-    what: String,
-    reason: String,
-    number: u64,
-}
-
-/// What events.jsonl tells.
+/// The state accumulated from `events.jsonl`.
 #[derive(Debug, Default)]
 pub(super) struct History {
-    pub(super) began_us: u64,
+    pub(super) start_us: u64,
     pub(super) curve: Vec<LivePoint>,
     pub(super) rounds: Rounds,
-    /// The newest line `progress`.
+    /// The latest `progress` event.
     pub(super) progress: Option<CurvePoint>,
-    /// Why the run has ended, unless it has gone on since.
-    pub(super) ended: Option<String>,
-    /// Their times, kinds and words.
+    /// Whether the run has ended and has not been resumed since.
+    pub(super) has_ended: bool,
+    /// The time, kind and description of each marker.
     marks: VecDeque<(u64, &'static str, String)>,
     last_us: u64,
-    /// From and until when the run did not exist, before each time that it went on.
+    /// The intervals between each end of the run and the following resume.
     pauses: Vec<(u64, u64)>,
-    /// The number of pushes since the last point, and the sums of their loss and staleness.
-    pushes: (f64, f64, f64),
+    pending: PushSums,
+}
+
+/// Sums over the pushes since the last point of the curve.
+#[derive(Debug, Default)]
+struct PushSums {
+    count: f64,
+    loss: f64,
+    staleness: f64,
 }
 
 impl History {
-    /// How far the run had come at this time, between the points before and after.
+    /// The run's progress at this time, interpolated between the surrounding points.
     pub(super) fn position(&self, at_us: u64) -> Position {
-        let at_s = self.at_s(at_us);
+        let at_s = self.elapsed_s(at_us);
         let next = self.curve.partition_point(|point| point.position.at_s <= at_s);
         let origin = Position { wire_bytes: self.progress.map(|_| 0), ..Position::default() };
         let before = next.checked_sub(1).map_or(origin, |last| self.curve[last].position);
         let Some(after) = self.curve.get(next).map(|point| point.position) else {
             return Position { at_s, ..before };
         };
-        let share = (at_s - before.at_s) / (after.at_s - before.at_s);
-        let between = |(from, to): (u64, u64)| (from as f64 + share * (to as f64 - from as f64)) as u64;
-        let wire_bytes = before.wire_bytes.zip(after.wire_bytes).map(between);
-        Position { at_s, examples: between((before.examples, after.examples)), wire_bytes }
+        let fraction = (at_s - before.at_s) / (after.at_s - before.at_s);
+        let interpolate =
+            |(from, to): (u64, u64)| (from as f64 + fraction * (to as f64 - from as f64)) as u64;
+        let wire_bytes = before.wire_bytes.zip(after.wire_bytes).map(interpolate);
+        Position { at_s, examples: interpolate((before.examples, after.examples)), wire_bytes }
     }
 
     pub(super) fn marks(&self) -> Vec<Mark> {
-        self.marks
-            .iter()
-            .cloned()
-            .map(|(at_us, kind, what)| Mark { position: self.position(at_us), kind, what })
-            .collect()
+        let marks = self.marks.iter().cloned();
+        marks.map(|(at_us, kind, what)| Mark { position: self.position(at_us), kind, what }).collect()
     }
 
-    fn at_s(&self, at_us: u64) -> f64 {
+    /// Seconds since the start of the run, excluding pauses.
+    fn elapsed_s(&self, at_us: u64) -> f64 {
         let paused: u64 =
             self.pauses.iter().map(|&(from, until)| until.min(at_us).saturating_sub(from)).sum();
-        at_us.saturating_sub(self.began_us + paused) as f64 / 1e6
+        at_us.saturating_sub(self.start_us + paused) as f64 / 1e6
     }
 
-    fn take(&mut self, text: &str, mode: &Mode) {
-        // Nearly all lines are about pushes, and are not worth parsing where the log has points.
-        let is_push = text.contains(r#""event":"applied""#);
-        if is_push && !text.contains(r#""shard":0,"#) {
+    fn add(&mut self, line: &EventLine, mode: &Mode) {
+        let &EventLine { at_us, ref event } = line;
+        // Every shard logs every push. Those of shard 0 represent the run.
+        if matches!(event, Event::Applied(push) | Event::Late(push) if push.shard != ShardId(0)) {
             return;
         }
         if mode.local().is_some() {
-            self.rounds.take(text, mode);
+            self.rounds.add(line, mode);
         }
-        if is_push && self.progress.is_some() {
-            return;
+        if self.start_us == 0 {
+            self.start_us = at_us;
         }
-        let Ok(line) = serde_json::from_str::<Line>(text) else { return };
-        if self.began_us == 0 {
-            self.began_us = line.at_us;
+        let is_recovery = matches!(event, Event::Restored { .. } | Event::WentOn { .. });
+        if is_recovery && std::mem::take(&mut self.has_ended) {
+            self.pauses.push((self.last_us, at_us));
         }
-        if matches!(line.event.as_str(), "restored" | "went on") && self.ended.take().is_some() {
-            self.pauses.push((self.last_us, line.at_us));
-        }
-        self.last_us = line.at_us;
-        match line.event.as_str() {
-            "applied" => self.push(&line),
-            "progress" => {
-                serde_json::from_str(text).into_iter().for_each(|point| self.progress(line.at_us, point))
-            }
-            "ended" => self.ended = Some(line.reason.clone()),
+        self.last_us = at_us;
+        match event {
+            Event::Applied(push) if self.progress.is_none() => self.add_push(at_us, push),
+            Event::Progress(point) => self.add_progress(at_us, *point),
+            Event::Ended { .. } => self.has_ended = true,
             _ => {}
         }
-        // The run of a script begins from a checkpoint, which has its initial values.
-        if let Some((kind, what)) =
-            mark(&line).filter(|(kind, _)| *kind != "recovery" || line.at_us > self.began_us)
-        {
+        // A script's run starts from a checkpoint with the initial parameters, which is not a recovery.
+        let is_initial_restore = is_recovery && at_us <= self.start_us;
+        if let Some((kind, what)) = mark(event).filter(|_| !is_initial_restore) {
             if self.marks.len() == MARKS_MAX {
-                // Checkpoints come all the time, and would push out all else.
+                // Evict a marker of the same kind, so that frequent checkpoints do not displace rare failures.
                 self.marks.remove(self.marks.iter().position(|(_, other, _)| *other == kind).unwrap_or(0));
             }
-            self.marks.push_back((line.at_us, kind, what));
+            self.marks.push_back((at_us, kind, what));
         }
     }
 
-    fn progress(&mut self, at_us: u64, point: CurvePoint) {
-        // A server that is started again counts its bytes from 0.
-        let counted = self.progress.replace(point).map_or(0, |before| before.wire_bytes);
-        let so_far = self.curve.last().and_then(|last| last.position.wire_bytes).unwrap_or(0);
-        let wire_bytes = Some(so_far + point.wire_bytes.saturating_sub(counted));
-        let position = Position { at_s: self.at_s(at_us), examples: point.examples, wire_bytes };
+    fn add_progress(&mut self, at_us: u64, point: CurvePoint) {
+        // A restarted server counts its bytes from 0 again.
+        let previous_count = self.progress.replace(point).map_or(0, |previous| previous.wire_bytes);
+        let total = self.curve.last().and_then(|last| last.position.wire_bytes).unwrap_or(0);
+        let wire_bytes = Some(total + point.wire_bytes.saturating_sub(previous_count));
+        let position = Position { at_s: self.elapsed_s(at_us), examples: point.examples, wire_bytes };
         let CurvePoint { steps, loss, staleness, rate, .. } = point;
-        self.add(LivePoint {
+        self.add_point(LivePoint {
             position,
             steps,
             steps_per_s: None,
@@ -182,28 +163,26 @@ impl History {
         });
     }
 
-    /// Makes points of pushes, for the logs of the first release, which have none.
-    fn push(&mut self, line: &Line) {
-        let (count, loss, staleness) = self.pushes;
-        self.pushes =
-            (count + 1.0, loss + line.loss.unwrap_or(f64::NAN), staleness + line.staleness.unwrap_or(0.0));
-        let at_s = self.at_s(line.at_us);
-        if self
-            .curve
-            .last()
-            .is_none_or(|last| at_s - last.position.at_s >= POINT_EVERY_S.max(at_s / POINT_PARTS))
-        {
-            let (count, loss, staleness) = std::mem::take(&mut self.pushes);
+    /// Derives the curve from pushes, because logs of the first release have no `progress` events.
+    fn add_push(&mut self, at_us: u64, push: &PushRecord) {
+        self.pending.count += 1.0;
+        self.pending.loss += push.loss.map_or(f64::NAN, f64::from);
+        self.pending.staleness += push.staleness.unwrap_or(0) as f64;
+        let at_s = self.elapsed_s(at_us);
+        let interval_s = POINT_INTERVAL_MIN_S.max(at_s / POINT_INTERVAL_DIVISOR);
+        if self.curve.last().is_none_or(|last| at_s - last.position.at_s >= interval_s) {
+            let PushSums { count, loss, staleness } = std::mem::take(&mut self.pending);
             let [loss, staleness] =
                 [loss, staleness].map(|sum| Some(sum / count).filter(|mean| mean.is_finite()));
-            // Next to nothing has travelled before the first push.
+            // Traffic before the first push is negligible.
             let wire_bytes = self.curve.is_empty().then_some(0);
-            let position = Position { at_s, examples: line.examples_applied, wire_bytes };
-            self.add(LivePoint { position, steps: line.version, loss, staleness, ..LivePoint::default() });
+            let position = Position { at_s, examples: push.examples_applied.0, wire_bytes };
+            let steps = push.version.map_or(0, |version| version.0);
+            self.add_point(LivePoint { position, steps, loss, staleness, ..LivePoint::default() });
         }
     }
 
-    fn add(&mut self, point: LivePoint) {
+    fn add_point(&mut self, point: LivePoint) {
         let since = |earlier: &LivePoint| point.position.at_s - earlier.position.at_s;
         let earlier = self.curve.iter().rfind(|earlier| since(earlier) >= 1.0);
         let steps_per_s =
@@ -212,52 +191,52 @@ impl History {
     }
 }
 
-/// The kind and words of a line's mark, if it gets one.
-fn mark(line: &Line) -> Option<(&'static str, String)> {
-    let Line { worker, what, number, reason, shard, server, .. } = line;
-    Some(match line.event.as_str() {
-        "membership" => ("membership", format!("worker {worker} {what}")),
-        "checkpoint" => ("checkpoint", format!("checkpoint {number} is complete")),
-        "replicated" => {
-            ("checkpoint", format!("the standby of shard {shard} on server {server} is complete"))
+/// The kind and description of an event's marker, if it has one.
+fn mark(event: &Event) -> Option<(&'static str, String)> {
+    Some(match event {
+        Event::Membership { worker, what } => ("membership", format!("{worker} {what}")),
+        Event::Checkpoint { number } => ("checkpoint", format!("saved checkpoint {number}")),
+        Event::Replicated { shard, server } => {
+            ("checkpoint", format!("the standby of {shard} on {server} is ready"))
         }
-        "no checkpoint" => ("failure", format!("no checkpoint {number}: {reason}")),
-        "interrupted" | "rolled back" => ("failure", reason.clone()),
-        "ended" if reason != "completed" => ("failure", format!("the run has ended: {reason}")),
-        "restored" => ("recovery", "the run goes on from a checkpoint".into()),
-        "went on" => ("recovery", "standbys are promoted, and the run goes on".into()),
+        Event::NoCheckpoint { number, reason } => {
+            ("failure", format!("checkpoint {number} failed: {reason}"))
+        }
+        Event::Interrupted { reason } | Event::RolledBack { reason } => ("failure", reason.clone()),
+        Event::Ended { reason } if reason != COMPLETED => ("failure", format!("the run stopped: {reason}")),
+        Event::Restored { .. } => ("recovery", "resumed from a checkpoint".into()),
+        Event::WentOn { .. } => ("recovery", "failed over to the standbys".into()),
         _ => return None,
     })
 }
 
 #[cfg(test)]
 mod tests {
+    use windlass_common::ids::Lineage;
+
     use super::*;
 
-    /// The history of lines, each given by its second and its other fields.
-    fn history(lines: &[(u64, &str)]) -> History {
+    /// The history of these events, each with its time in seconds.
+    fn history(events: impl IntoIterator<Item = (u64, Event)>) -> History {
         let mut history = History::default();
-        for (second, fields) in lines {
-            history
-                .take(&format!(r#"{{"at_us":{second}000000,"event":{fields}}}"#), &Mode::Sync { backup: 0 });
+        for (second, event) in events {
+            history.add(&EventLine { at_us: second * 1_000_000, event }, &Mode::Sync { backup: 0 });
         }
         history
     }
 
     #[test]
-    fn time_and_bytes_go_on_where_a_resumed_run_left_off() {
-        let point = |steps: u64, bytes: u64| {
-            format!(
-                r#""progress","steps":{steps},"examples":{steps}0,"examples_wasted":0,"wire_bytes":{bytes}"#
-            )
+    fn time_and_traffic_continue_after_a_resume() {
+        let point = |steps: u64, wire_bytes: u64| {
+            Event::Progress(CurvePoint { steps, examples: 10 * steps, wire_bytes, ..CurvePoint::default() })
         };
-        let history = history(&[
-            (100, r#""started""#),
-            (110, &point(10, 5000)),
-            (110, r#""ended","reason":"told to""#),
-            (900, r#""restored""#),
-            (900, &point(10, 0)),
-            (904, &point(30, 2000)),
+        let history = history([
+            (100, Event::Started),
+            (110, point(10, 5000)),
+            (110, Event::Ended { reason: "interrupted".into() }),
+            (900, Event::Restored { lineage: Lineage(1), checkpoint: Some(1) }),
+            (900, point(10, 0)),
+            (904, point(30, 2000)),
         ]);
         assert_eq!(
             history.position(901_000_000),
@@ -265,22 +244,23 @@ mod tests {
         );
         assert_eq!(history.curve[2].steps_per_s, Some(5.0));
         assert_eq!(Vec::from_iter(history.marks().iter().map(|mark| mark.kind)), ["failure", "recovery"]);
-        assert_eq!(history.ended, None);
+        assert!(!history.has_ended);
     }
 
     #[test]
-    fn a_log_without_points_gets_them_from_the_pushes_of_shard_0() {
-        let push =
-            |shard: u32, loss: u32| format!(r#""applied","shard":{shard},"loss":{loss},"staleness":2"#);
-        let history = history(&[(1, &push(0, 9)), (1, &push(0, 3)), (2, &push(1, 7)), (2, &push(0, 1))]);
+    fn a_log_without_progress_events_uses_the_pushes_of_shard_0() {
+        let push = |shard: u32, loss: f32| {
+            Event::Applied(PushRecord { shard: ShardId(shard), loss: Some(loss), ..PushRecord::default() })
+        };
+        let history = history([(1, push(0, 9.0)), (1, push(0, 3.0)), (2, push(1, 7.0)), (2, push(0, 1.0))]);
         assert_eq!(Vec::from_iter(history.curve.iter().map(|point| point.loss)), [Some(9.0), Some(2.0)]);
     }
 
     #[test]
-    fn checkpoints_do_not_push_out_a_failure() {
-        let mut lines = vec![(2, r#""checkpoint""#); 3 * MARKS_MAX];
-        lines[0] = (1, r#""rolled back","reason":"server 1 is gone""#);
-        let marks = history(&lines).marks();
+    fn checkpoint_markers_do_not_displace_a_failure() {
+        let mut events = vec![(2, Event::Checkpoint { number: 1 }); 3 * MARKS_MAX];
+        events[0] = (1, Event::RolledBack { reason: "server 1 is gone".into() });
+        let marks = history(events).marks();
         assert_eq!((marks.len(), marks[0].what.as_str()), (MARKS_MAX, "server 1 is gone"));
     }
 }

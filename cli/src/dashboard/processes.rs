@@ -11,9 +11,9 @@ use windlass_report::live::{Breakdown, LiveShard, LiveSlice, LiveSpan, LiveWorke
 use super::feed::Sample;
 use crate::ui::format::counted;
 
-/// About so many slices are listed: those of the first variables.
+/// About this many slices are listed, starting with the first variables.
 const SLICES_MAX: usize = 1000;
-/// The workers that are named as those that somebody waits for.
+/// The description of a wait names at most this many workers.
 const NAMED_MAX: usize = 4;
 
 fn seconds(us: u64) -> f64 {
@@ -32,12 +32,12 @@ pub(super) fn breakdown(times: &Times) -> Breakdown {
     }
 }
 
-/// Finds a profile among those that the coordinator has ordered by their sources.
+/// Finds a profile. The coordinator sorts profiles by source.
 fn profile(profiles: &[Profile], source: Source) -> Option<&Profile> {
     profiles.get(profiles.binary_search_by_key(&source, |profile| profile.source).ok()?)
 }
 
-/// The shards as the plan places them.
+/// The initial placement of the shards, according to the plan.
 pub(super) fn planned_shards(plan: &Plan) -> Vec<LiveShard> {
     let Ok(placement) = plan.placement() else { return Vec::new() };
     let mut variables = Vec::from_iter(placement.slices().iter().map(|slice| slice.variable));
@@ -58,8 +58,8 @@ pub(super) fn planned_shards(plan: &Plan) -> Vec<LiveShard> {
     (0..placement.shards()).map(ShardId).map(shard).collect()
 }
 
-/// Adds to the planned shards what they have reported.
-pub(super) fn report_shards(shards: &mut [LiveShard], status: &Status, profiles: &[Profile]) {
+/// Updates the planned shards with their reported state.
+pub(super) fn update_shards(shards: &mut [LiveShard], status: &Status, profiles: &[Profile]) {
     for replicas in &status.placement {
         let Some(shard) = shards.get_mut(replicas.shard.index()) else { continue };
         (shard.server, shard.standby) = (replicas.primary.0, replicas.standby.map(|server| server.0));
@@ -76,11 +76,11 @@ pub(super) fn report_shards(shards: &mut [LiveShard], status: &Status, profiles:
     }
 }
 
-/// The workers. Their rates are those between two samples, or else over all their time.
+/// Describes the workers. Throughput is measured over `window` if possible, and otherwise over the whole run.
 pub(super) fn workers(
     status: &Status,
     profiles: &[Profile],
-    between: Option<(&Sample, &Sample)>,
+    window: Option<(&Sample, &Sample)>,
 ) -> Vec<LiveWorker> {
     let waits: BTreeMap<WorkerId, &Wait> = status.blocked.iter().map(|b| (b.worker, &b.wait)).collect();
     let mut waiters = BTreeMap::<WorkerId, BTreeSet<WorkerId>>::new();
@@ -94,8 +94,9 @@ pub(super) fn workers(
         let profile = profile(profiles, Source::Worker(worker.worker));
         let times = profile.map(|profile| breakdown(&profile.total)).unwrap_or_default();
         let all = (times.pushes, worker.bytes_up + worker.bytes_down, times.total_s());
-        let (pushes, bytes, took) = between.and_then(|samples| growth(worker.worker, samples)).unwrap_or(all);
-        let per_second = |count: u64| (took > 0.0).then(|| count as f64 / took);
+        let (pushes, bytes, elapsed_s) =
+            window.and_then(|samples| deltas(worker.worker, samples)).unwrap_or(all);
+        let per_second = |count: u64| (elapsed_s > 0.0).then(|| count as f64 / elapsed_s);
         let spans = profile.into_iter().flat_map(spans).filter(|span| span.end_us > start_us).map(|span| {
             let from = span.start_us.max(start_us);
             let (at_s, seconds) = (seconds(from - start_us), seconds(span.end_us.saturating_sub(from)));
@@ -113,7 +114,7 @@ pub(super) fn workers(
             bytes_per_s: per_second(bytes),
             idle_share: (times.pushes > 0).then(|| 1.0 - times.compute_s / times.total_s()),
             clients: Some(worker.clients),
-            waits: waits.get(&worker.worker).map_or_else(String::new, |wait| in_words(wait)),
+            waits: waits.get(&worker.worker).map_or_else(String::new, |wait| describe(wait)),
             holds_up: waiters.get(&worker.worker).map_or(0, |waiters| waiters.len() as u32),
             times,
             spans: spans.collect(),
@@ -126,16 +127,16 @@ fn spans(profile: &Profile) -> impl Iterator<Item = &Span> {
     profile.spans.iter().chain(&profile.open)
 }
 
-/// From when on no worker has dropped a span, so that the timeline has no holes.
+/// The earliest time from which every worker still has all its spans, so that the timeline has no gaps.
 fn timeline_start(profiles: &[Profile]) -> u64 {
     let workers = || profiles.iter().filter(|profile| matches!(profile.source, Source::Worker(_)));
     let first = |profile| spans(profile).next().map(|span| span.start_us);
-    let of_full_rings = workers().filter(|profile| profile.spans.len() >= WORKER_SPANS).filter_map(first);
-    of_full_rings.max().or_else(|| workers().filter_map(first).min()).unwrap_or(0)
+    let of_full_buffers = workers().filter(|profile| profile.spans.len() >= WORKER_SPANS).filter_map(first);
+    of_full_buffers.max().or_else(|| workers().filter_map(first).min()).unwrap_or(0)
 }
 
-/// The pushes, bytes and seconds of a worker between two samples; `None` if it was started in between.
-fn growth(worker: WorkerId, (first, last): (&Sample, &Sample)) -> Option<(u64, u64, f64)> {
+/// A worker's pushes, bytes and elapsed seconds between two samples; `None` if it restarted in between.
+fn deltas(worker: WorkerId, (first, last): (&Sample, &Sample)) -> Option<(u64, u64, f64)> {
     let counts = |sample: &Sample| {
         let status = sample.workers[sample.workers.binary_search_by_key(&worker, |w| w.worker).ok()?];
         Some((
@@ -143,21 +144,21 @@ fn growth(worker: WorkerId, (first, last): (&Sample, &Sample)) -> Option<(u64, u
             status.bytes_up + status.bytes_down,
         ))
     };
-    let (before, now, took) = (counts(first)?, counts(last)?, last.at_s - first.at_s);
-    (took > 0.0).then_some((now.0.checked_sub(before.0)?, now.1.checked_sub(before.1)?, took))
+    let (before, now, elapsed_s) = (counts(first)?, counts(last)?, last.at_s - first.at_s);
+    (elapsed_s > 0.0).then_some((now.0.checked_sub(before.0)?, now.1.checked_sub(before.1)?, elapsed_s))
 }
 
-fn in_words(wait: &Wait) -> String {
+fn describe(wait: &Wait) -> String {
     let more = wait.workers().len().saturating_sub(NAMED_MAX);
     let named = wait.workers().iter().take(NAMED_MAX).map(ToString::to_string);
     let named = Vec::from_iter(named.chain((more > 0).then(|| format!("{more} more")))).join(", ");
     match wait {
-        Wait::Start => "all to join".into(),
+        Wait::Start => "all processes to join".into(),
         Wait::Pushes { .. } => named,
-        Wait::Close { .. } => "the coordinator, which closes the step".into(),
-        Wait::Cohort { .. } => "a round with clients of its own".into(),
+        Wait::Close { .. } => "the coordinator to close the step".into(),
+        Wait::Cohort { .. } => "a round that selects one of its clients".into(),
         Wait::Slowest { clock, needed, .. } => {
-            format!("{named}, {} behind", counted(needed.0.saturating_sub(clock.0) as u32, "step"))
+            format!("{named}, {} behind", counted(needed.0.saturating_sub(clock.0), "step"))
         }
         Wait::Result { .. } => format!("{named} to finish"),
     }

@@ -1,158 +1,150 @@
-//! Puts together what is known of a run: its files and, while it lasts, what its coordinator says.
+//! Builds the state of a run from its files and, while it is active, from its coordinator.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use serde::Deserialize;
 use windlass_common::ids::{Examples, Step};
-use windlass_common::plan::Plan;
-use windlass_common::wire::{Profile, Status};
+use windlass_common::plan::{OWN_MODEL, Plan};
+use windlass_common::records::{Evaluation, Summary};
+use windlass_common::schedule::Shape;
+use windlass_common::wire::{Profile, Status, WorkerState};
 use windlass_ps::{LastStatus, STATUS_FILE};
 use windlass_report::live::{KeptModel, LiveClient, LiveEvaluation, LiveRun, LiveWorker, Position};
 
+use super::feed::{LiveState, Sample, StatusFeed};
 use super::files::{JsonFile, Stamp, stamp};
-use super::feed::{Heard, Listener, Sample};
 use super::log::{History, RunLog};
 use super::processes;
-use crate::evaluation::evaluator::Evaluation;
 use crate::launcher::model_history;
 use crate::run_dir::clients_file::{CLIENTS_FILE, ClientsFile, LISTED_MAX};
-use crate::run_dir::{EVALUATIONS_FILE, EVENTS_FILE, MODEL_FILE, PLAN_FILE, SUMMARY_FILE};
+use crate::run_dir::{EVALUATIONS_FILE, EVENTS_FILE, MODEL_FILE, PLAN_FILE, SUMMARY_FILE, read_plan};
 
-/// The newest models that are listed. Older ones can be downloaded all the same.
+/// Only this many recent models are listed. Older ones can still be downloaded.
 const MODELS_MAX: usize = 100;
-/// What changes when anything is written of a run. Whole files are renamed into its directory, the dot.
-const WRITTEN: [&str; 4] = [".", EVENTS_FILE, EVALUATIONS_FILE, SUMMARY_FILE];
+/// Every write to a run changes one of these paths. Files that are replaced by a rename change the directory.
+const WATCHED_PATHS: [&str; 4] = [".", EVENTS_FILE, EVALUATIONS_FILE, SUMMARY_FILE];
 
-/// A run at one moment.
+/// The state of a run at one point in time.
 #[derive(Default)]
-pub(super) struct Look {
+pub(super) struct RunSnapshot {
     pub(super) run: LiveRun,
     pub(super) profiles: Arc<[Profile]>,
 }
 
-/// A run that is looked at again and again.
-pub(super) struct Watched {
-    listener: Listener,
-    files: Files,
-    /// The last look without a coordinator. It holds until something is written.
-    at_rest: Option<([Stamp; WRITTEN.len()], Arc<Look>)>,
+/// Takes snapshots of one run.
+pub(super) struct RunReader {
+    feed: StatusFeed,
+    files: RunFiles,
+    /// The last snapshot taken without a coordinator. It stays valid until the run's files change.
+    cached: Option<([Stamp; WATCHED_PATHS.len()], Arc<RunSnapshot>)>,
 }
 
-/// What was read of a run's directory.
-struct Files {
+/// The files of a run directory, as far as they have been read.
+struct RunFiles {
     directory: PathBuf,
-    planned: Stamp,
+    plan_stamp: Stamp,
     plan: Result<Plan, String>,
     log: RunLog,
     summary: JsonFile<Summary>,
-    last: JsonFile<LastStatus>,
+    last_status: JsonFile<LastStatus>,
     clients: JsonFile<ClientsFile>,
 }
 
-/// The fields of summary.json that are shown.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Summary {
-    completed: bool,
-    reason: String,
-    steps: u64,
-    examples: u64,
-    examples_wasted: u64,
-    steps_per_s: Option<f64>,
-    wire_bytes_up: u64,
-    wire_bytes_down: u64,
-    idle_share: Vec<Option<f64>>,
-    client_accuracy: Vec<Option<f64>>,
-}
-
-pub(super) fn name_of(directory: &Path) -> String {
+pub(super) fn run_name(directory: &Path) -> String {
     directory.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-impl Watched {
+impl RunReader {
     pub(super) fn new(directory: &Path) -> Self {
-        Self { listener: Listener::new(directory), files: Files::new(directory), at_rest: None }
+        Self { feed: StatusFeed::new(directory), files: RunFiles::new(directory), cached: None }
     }
 
-    /// The run as it is now. To be called on a blocking thread of the runtime.
-    pub(super) fn look(&mut self) -> Arc<Look> {
-        let written = WRITTEN.map(|name| stamp(&self.files.directory.join(name)));
-        let heard = self.listener.heard();
-        if let Some((_, look)) =
-            self.at_rest.as_ref().filter(|(then, _)| heard.status.is_none() && *then == written)
+    /// Returns the current state of the run. Must be called on a blocking thread of the runtime.
+    pub(super) fn snapshot(&mut self) -> Arc<RunSnapshot> {
+        let stamps = WATCHED_PATHS.map(|name| stamp(&self.files.directory.join(name)));
+        let live = self.feed.latest();
+        if let Some((cached_stamps, snapshot)) = &self.cached
+            && live.status.is_none()
+            && *cached_stamps == stamps
         {
-            return Arc::clone(look);
+            return Arc::clone(snapshot);
         }
-        if stamp(&self.files.directory.join(PLAN_FILE)) != self.files.planned {
-            // It goes on with other settings, or another run has taken its place.
-            self.files = Files::new(&self.files.directory);
+        if stamp(&self.files.directory.join(PLAN_FILE)) != self.files.plan_stamp {
+            // The run was resumed with other settings, or another run replaced it.
+            self.files = RunFiles::new(&self.files.directory);
         }
-        let look = Arc::new(self.files.look(&heard));
-        self.at_rest = heard.status.is_none().then(|| (written, Arc::clone(&look)));
-        look
+        let snapshot = Arc::new(self.files.snapshot(&live));
+        self.cached = live.status.is_none().then(|| (stamps, Arc::clone(&snapshot)));
+        snapshot
     }
 }
 
-impl Files {
+impl RunFiles {
     fn new(directory: &Path) -> Self {
         Self {
             directory: directory.to_owned(),
-            planned: stamp(&directory.join(PLAN_FILE)),
-            plan: crate::run_dir::read_plan(&directory.join(PLAN_FILE)).map_err(|failure| failure.message()),
+            plan_stamp: stamp(&directory.join(PLAN_FILE)),
+            plan: read_plan(&directory.join(PLAN_FILE)).map_err(|failure| failure.message()),
             log: RunLog::new(directory),
             summary: JsonFile::new(directory.join(SUMMARY_FILE)),
-            last: JsonFile::new(directory.join(STATUS_FILE)),
+            last_status: JsonFile::new(directory.join(STATUS_FILE)),
             clients: JsonFile::new(directory.join(CLIENTS_FILE)),
         }
     }
 
-    fn look(&mut self, heard: &Heard) -> Look {
-        let mut look = Look::default();
-        (look.run.name, look.run.phase) = (name_of(&self.directory), "unreachable".into());
+    fn snapshot(&mut self, live: &LiveState) -> RunSnapshot {
+        let mut snapshot = RunSnapshot::default();
+        (snapshot.run.name, snapshot.run.phase) = (run_name(&self.directory), "unreachable".into());
         let plan = match &self.plan {
             Ok(plan) => plan,
             Err(error) => {
-                look.run.error.clone_from(error);
-                return look;
+                snapshot.run.error.clone_from(error);
+                return snapshot;
             }
         };
         let (history, evaluations) = self.log.read(plan);
-        look.take_log(plan, history, evaluations);
-        look.run.models = models(&self.directory, plan, evaluations);
-        if look.run.is_federated {
-            look.take_clients(plan, history, self.clients.read());
+        snapshot.add_log(plan, history, evaluations);
+        snapshot.run.models = saved_models(&self.directory, plan, evaluations);
+        if snapshot.run.is_federated {
+            snapshot.add_clients(plan, history, self.clients.read());
         }
-        if let Some(status) = &heard.status {
-            look.profiles =
-                heard.samples.back().map(|sample| Arc::clone(&sample.profiles)).unwrap_or_default();
-            look.take_status(status, heard.samples.front().zip(heard.samples.back()));
-            let run = &mut look.run;
+        if let Some(status) = &live.status {
+            snapshot.profiles =
+                live.samples.back().map(|sample| Arc::clone(&sample.profiles)).unwrap_or_default();
+            snapshot.add_status(status, live.samples.front().zip(live.samples.back()));
+            let run = &mut snapshot.run;
             (run.is_live, run.waiting, run.advice) = (true, status.waiting.clone(), status.advice.clone());
             (run.left_s, run.steps_per_s) =
-                (heard.pace.left_s(status), heard.pace.rates().map(|rates| rates.steps));
-        } else if let Some(summary) = self.summary.read().filter(|s| s.completed || history.ended.is_some()) {
-            if let Some(last) = self.last.read() {
-                look.profiles = last.profiles.as_slice().into();
-                look.take_status(&last.status, None);
+                (live.pace.left_s(status), live.pace.rates().map(|rates| rates.steps));
+        } else if let Some(summary) =
+            self.summary.read().filter(|summary| summary.completed || history.has_ended)
+        {
+            if let Some(last) = self.last_status.read() {
+                snapshot.profiles = last.profiles.as_slice().into();
+                snapshot.add_status(&last.status, None);
             }
-            look.take_summary(summary);
+            snapshot.add_summary(summary);
         } else {
-            look.run.waiting =
-                "Server 0 does not answer: it is starting, was killed, or was started by hand. This is \
-                                what the files of the run tell."
+            snapshot.run.waiting =
+                "Server 0 is not reachable. It may be starting, may have been killed, or may have \
+                                    been started manually. This page shows the contents of the run directory."
                     .into();
         }
-        look
+        snapshot
     }
 }
 
-impl Look {
-    fn take_log(&mut self, plan: &Plan, history: &History, evaluations: &[Evaluation]) {
+impl RunSnapshot {
+    fn add_log(&mut self, plan: &Plan, history: &History, evaluations: &[Evaluation]) {
         let run = &mut self.run;
         (run.model, run.mode) = (plan.model.name.clone(), plan.mode.to_string());
+        run.is_custom_model = plan.model.name == OWN_MODEL;
         (run.is_federated, run.shards) = (plan.mode.local().is_some(), processes::planned_shards(plan));
-        (run.curve, run.marks, run.rounds) = (history.curve.clone(), history.marks(), history.rounds.shown());
+        (run.curve, run.marks, run.rounds) =
+            (history.curve.clone(), history.marks(), history.rounds.recent());
+        if let Some(placeholder) = placeholder_lr(plan) {
+            run.curve.iter_mut().for_each(|point| point.rate = point.rate.filter(|&lr| lr != placeholder));
+        }
         let last = history.curve.last().copied().unwrap_or_default();
         (run.steps, run.examples) = (last.steps, last.position.examples);
         run.examples_wasted = history.progress.map_or(0, |point| point.examples_wasted);
@@ -163,7 +155,7 @@ impl Look {
         }));
     }
 
-    fn take_clients(&mut self, plan: &Plan, history: &History, file: Option<&ClientsFile>) {
+    fn add_clients(&mut self, plan: &Plan, history: &History, file: Option<&ClientsFile>) {
         let client = |client: u32| LiveClient {
             name: file
                 .and_then(|file| file.names.get(client as usize))
@@ -179,21 +171,21 @@ impl Look {
         (self.run.client_count, self.run.classes) = (plan.clients.count, plan.data.schema.classes.clone());
     }
 
-    fn take_status(&mut self, status: &Status, between: Option<(&Sample, &Sample)>) {
+    fn add_status(&mut self, status: &Status, window: Option<(&Sample, &Sample)>) {
         let run = &mut self.run;
         (run.phase, run.steps, run.examples) = (status.phase.to_string(), status.steps, status.examples.0);
-        let (done, all) = match status.rounds_target {
+        let (done, total) = match status.rounds_target {
             0 => (status.examples.0, status.examples_target.0),
             rounds => (status.rounds, rounds),
         };
-        run.progress = (all > 0).then(|| (done as f64 / all as f64).min(1.0));
+        run.progress = (total > 0).then(|| (done as f64 / total as f64).min(1.0));
         (run.wire_up, run.wire_down) = (status.meter.wire_up, status.meter.wire_down);
         run.metrics.clone_from(&status.metrics);
-        run.workers = processes::workers(status, &self.profiles, between);
-        processes::report_shards(&mut run.shards, status, &self.profiles);
+        run.workers = processes::workers(status, &self.profiles, window);
+        processes::update_shards(&mut run.shards, status, &self.profiles);
     }
 
-    fn take_summary(&mut self, summary: &Summary) {
+    fn add_summary(&mut self, summary: &Summary) {
         let run = &mut self.run;
         match summary.completed {
             true => (run.phase, run.progress) = ("done".into(), Some(1.0)),
@@ -202,33 +194,42 @@ impl Look {
         (run.steps, run.examples, run.examples_wasted) =
             (summary.steps, summary.examples, summary.examples_wasted);
         (run.steps_per_s, run.wire_up, run.wire_down) =
-            (summary.steps_per_s, summary.wire_bytes_up, summary.wire_bytes_down);
-        run.clients
-            .iter_mut()
-            .zip(&summary.client_accuracy)
-            .for_each(|(client, share)| client.accuracy = *share);
-        run.workers
-            .iter_mut()
-            .filter(|worker| worker.state == "active")
-            .for_each(|w| w.state = "left".into());
-        // The first release kept no last status.
+            (Some(summary.steps_per_s), summary.wire_bytes_up, summary.wire_bytes_down);
+        for (client, accuracy) in run.clients.iter_mut().zip(&summary.launcher.client_accuracy) {
+            client.accuracy = *accuracy;
+        }
+        let [active, left] = [WorkerState::Active, WorkerState::Left].map(|state| state.to_string());
+        for worker in run.workers.iter_mut().filter(|worker| worker.state == active) {
+            worker.state.clone_from(&left);
+        }
+        // Runs of the first release have no saved status.
         if run.workers.is_empty() {
-            let left = |(worker, &idle_share)| LiveWorker {
+            let worker = |(worker, &idle_share)| LiveWorker {
                 worker,
-                state: "left".into(),
+                state: left.clone(),
                 idle_share,
                 ..LiveWorker::default()
             };
-            run.workers = (0..).zip(&summary.idle_share).map(left).collect();
+            run.workers = (0..).zip(&summary.idle_share).map(worker).collect();
         }
     }
 }
 
-fn models(directory: &Path, plan: &Plan, evaluations: &[Evaluation]) -> Vec<KeptModel> {
+/// The learning rate in the plan of a script, if it is only a placeholder.
+///
+/// A script either sends its own learning rate with each push, or pushes updates that its local optimizer has already
+/// scaled. Its plan holds a constant 1, which the log repeats until a push brings another learning rate.
+fn placeholder_lr(plan: &Plan) -> Option<f64> {
+    let schedule = &plan.schedule;
+    let is_identity = schedule.rate == 1.0 && schedule.shape == Shape::Constant && schedule.warm_up == 0.0;
+    (plan.model.name == OWN_MODEL && is_identity).then_some(schedule.rate)
+}
+
+fn saved_models(directory: &Path, plan: &Plan, evaluations: &[Evaluation]) -> Vec<KeptModel> {
     let position = |e: &Evaluation| plan.goal().position(Step(e.step.unwrap_or(0)), Examples(e.examples));
-    let shown = |model: model_history::ModelFile| {
+    let describe = |model: model_history::ModelFile| {
         let evaluation = match model.position {
-            Some(at) => evaluations.binary_search_by_key(&at, position).ok().map(|found| &evaluations[found]),
+            Some(at) => evaluations.binary_search_by_key(&at, position).ok().map(|index| &evaluations[index]),
             None if model.name == MODEL_FILE => evaluations.last(),
             None => {
                 evaluations.iter().reduce(|best, other| if other.is_better_than(best) { other } else { best })
@@ -237,5 +238,35 @@ fn models(directory: &Path, plan: &Plan, evaluations: &[Evaluation]) -> Vec<Kept
         let accuracy = evaluation.and_then(|evaluation| evaluation.metrics.accuracy);
         Some(KeptModel { bytes: model.path.metadata().ok()?.len(), file: model.name, accuracy })
     };
-    model_history::list(directory).into_iter().take(MODELS_MAX).filter_map(shown).collect()
+    model_history::list(directory).into_iter().take(MODELS_MAX).filter_map(describe).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use windlass_common::records::{CurvePoint, Event, EventLine};
+
+    use super::*;
+    use crate::testing::plan_of_model;
+
+    #[test]
+    fn the_placeholder_learning_rate_of_a_script_is_not_shown() {
+        let learning_rates = |model: &str| {
+            let directory = tempfile::tempdir().unwrap();
+            let mut plan = plan_of_model("softmax", 1, 1);
+            plan.model.name = model.into();
+            (plan.schedule.rate, plan.schedule.shape, plan.schedule.warm_up) = (1.0, Shape::Constant, 0.0);
+            fs::write(directory.path().join(PLAN_FILE), plan.to_text()).unwrap();
+            let lines = [1.0, 0.5].map(|lr| {
+                let event = Event::Progress(CurvePoint { rate: Some(lr), ..CurvePoint::default() });
+                serde_json::to_string(&EventLine { at_us: 1, event }).unwrap() + "\n"
+            });
+            fs::write(directory.path().join(EVENTS_FILE), lines.concat()).unwrap();
+            let snapshot = RunFiles::new(directory.path()).snapshot(&LiveState::default());
+            Vec::from_iter(snapshot.run.curve.iter().map(|point| point.rate))
+        };
+        assert_eq!(learning_rates(OWN_MODEL), [None, Some(0.5)]);
+        assert_eq!(learning_rates("softmax"), [Some(1.0), Some(0.5)]);
+    }
 }

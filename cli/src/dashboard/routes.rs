@@ -1,4 +1,4 @@
-//! Answers the requests of browsers and other programs.
+//! Defines the dashboard's HTTP routes.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -19,23 +19,24 @@ use tokio::task::block_in_place;
 use windlass_report::live::{self, LiveRun, Section, Tab, View};
 
 use super::access::{Access, guard};
-use super::registry::Site;
-use super::reader::Look;
+use super::reader::RunSnapshot;
+use super::registry::RunRegistry;
 use super::{metrics, trace};
 use crate::launcher::model_history;
 
-/// Time between two looks at a run whose page is open.
-const EVERY: Duration = Duration::from_millis(500);
-/// Bytes of a model that are read at a time.
-const CHUNK: usize = 1 << 20;
-const NOT_FOUND: Missing = (StatusCode::NOT_FOUND, "there is no such run or file; / lists the runs\n");
+/// The time between two updates of an open page.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+/// Model files are streamed in chunks of this many bytes.
+const CHUNK_BYTES: usize = 1 << 20;
+const NOT_FOUND: HttpError =
+    (StatusCode::NOT_FOUND, "no such run or file\nhint: open / for a list of runs\n");
 
-type Missing = (StatusCode, &'static str);
-type Answer = Result<Response, Missing>;
-type Runs = State<Arc<Site>>;
-type Fields = Query<HashMap<String, String>>;
+type HttpError = (StatusCode, &'static str);
+type HttpResult = Result<Response, HttpError>;
+type Runs = State<Arc<RunRegistry>>;
+type Params = Query<HashMap<String, String>>;
 
-pub(super) fn router(site: Site, access: Access) -> Router {
+pub(super) fn router(registry: RunRegistry, access: Access) -> Router {
     let mut router = Router::new()
         .route("/", get(overview))
         .route("/live.js", get(([(header::CONTENT_TYPE, "text/javascript")], live::SCRIPT)))
@@ -45,90 +46,91 @@ pub(super) fn router(site: Site, access: Access) -> Router {
         .route("/api/v1/runs/{name}", get(api_run))
         .route("/metrics", get(metrics));
     for (tab, path, _) in Tab::ALL {
-        let of_tab =
-            move |State(site): Runs, Path(name): Path<String>, fields: Fields, headers: HeaderMap| {
+        let handler =
+            move |State(registry): Runs, Path(name): Path<String>, fields: Params, headers: HeaderMap| {
                 page(name.clone(), fields, headers, move |view| {
-                    Some(live::sections(&site.run(&name)?.run, tab, view))
+                    Some(live::sections(&registry.run(&name)?.run, tab, view))
                 })
             };
-        router = router.route(&format!("/runs/{{name}}{path}"), get(of_tab));
+        router = router.route(&format!("/runs/{{name}}{path}"), get(handler));
     }
-    router.fallback(NOT_FOUND).layer(from_fn_with_state(access, guard)).with_state(Arc::new(site))
+    router.fallback(NOT_FOUND).layer(from_fn_with_state(access, guard)).with_state(Arc::new(registry))
 }
 
-/// Does what reads files, or takes a while, beside the runtime.
+/// Runs file I/O and other slow work on a blocking thread. `None` becomes a 404 response.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Option<T> + Send + 'static,
-) -> Result<T, Missing> {
-    let failed =
-        |_| (StatusCode::INTERNAL_SERVER_ERROR, "the dashboard has failed; its terminal says where\n");
+) -> Result<T, HttpError> {
+    let failed = |_| {
+        (StatusCode::INTERNAL_SERVER_ERROR, "internal error\nhint: see the dashboard's terminal output\n")
+    };
     tokio::task::spawn_blocking(work).await.map_err(failed)?.ok_or(NOT_FOUND)
 }
 
-fn runs(looks: &[Arc<Look>]) -> Vec<&LiveRun> {
-    looks.iter().map(|look| &look.run).collect()
+fn runs(snapshots: &[Arc<RunSnapshot>]) -> Vec<&LiveRun> {
+    snapshots.iter().map(|snapshot| &snapshot.run).collect()
 }
 
-async fn overview(State(site): Runs, fields: Fields, headers: HeaderMap) -> Answer {
+async fn overview(State(registry): Runs, fields: Params, headers: HeaderMap) -> HttpResult {
     let sections = move |view: &View| {
-        let (looks, more) = site.newest();
-        Some(live::overview(&runs(&looks), more, view))
+        let (snapshots, omitted) = registry.recent();
+        Some(live::overview(&runs(&snapshots), omitted, view))
     };
     page("Windlass".into(), fields, headers, sections).await
 }
 
-/// A page or, for whoever asks for events, its sections as they change.
+/// Responds with a page or, if the client accepts server-sent events, with a stream of its changed sections.
 async fn page(
     title: String,
-    Query(fields): Fields,
+    Query(fields): Params,
     headers: HeaderMap,
     sections: impl FnOnce(&View) -> Option<Vec<Section>> + Clone + Send + 'static,
-) -> Answer {
+) -> HttpResult {
     let view = View::of_fields(|name| fields.get(name).map(String::as_str));
-    let make = move || sections(&view);
+    let render = move || sections(&view);
     if headers.get(header::ACCEPT).is_none_or(|accept| accept != "text/event-stream") {
-        return Ok(Html(live::page(&title, &blocking(make).await?)).into_response());
+        return Ok(Html(live::page(&title, &blocking(render).await?)).into_response());
     }
-    let changes = unfold((make, Vec::new()), |(make, before)| async move {
+    let changes = unfold((render, Vec::new()), |(render, previous)| async move {
         loop {
-            if !before.is_empty() {
-                tokio::time::sleep(EVERY).await;
+            if !previous.is_empty() {
+                tokio::time::sleep(REFRESH_INTERVAL).await;
             }
-            let now = blocking(make.clone()).await.ok()?;
-            let changed = Vec::from_iter(now.iter().filter(|section| !before.contains(*section)));
+            let now = blocking(render.clone()).await.ok()?;
+            let changed = Vec::from_iter(now.iter().filter(|section| !previous.contains(*section)));
             if !changed.is_empty() {
-                return Some((Event::default().json_data(changed), (make, now)));
+                return Some((Event::default().json_data(changed), (render, now)));
             }
         }
     });
     Ok(Sse::new(changes).keep_alive(KeepAlive::default()).into_response())
 }
 
-async fn api_runs(State(site): Runs) -> Answer {
-    blocking(move || Some(Json(runs(&site.newest().0)).into_response())).await
+async fn api_runs(State(registry): Runs) -> HttpResult {
+    blocking(move || Some(Json(runs(&registry.recent().0)).into_response())).await
 }
 
-async fn api_run(State(site): Runs, Path(name): Path<String>) -> Answer {
-    blocking(move || Some(Json(&site.run(&name)?.run).into_response())).await
+async fn api_run(State(registry): Runs, Path(name): Path<String>) -> HttpResult {
+    blocking(move || Some(Json(&registry.run(&name)?.run).into_response())).await
 }
 
-async fn metrics(State(site): Runs) -> Answer {
-    let text = blocking(move || Some(metrics::text(&runs(&site.newest().0)))).await?;
+async fn metrics(State(registry): Runs) -> HttpResult {
+    let text = blocking(move || Some(metrics::text(&runs(&registry.recent().0)))).await?;
     Ok(([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response())
 }
 
-async fn trace(State(site): Runs, Path(name): Path<String>) -> Answer {
-    blocking(move || Some(Json(trace::of(&*site.run(&name)?)).into_response())).await
+async fn trace(State(registry): Runs, Path(name): Path<String>) -> HttpResult {
+    blocking(move || Some(Json(trace::to_json(&*registry.run(&name)?)).into_response())).await
 }
 
-async fn model(State(site): Runs, Path((name, file)): Path<(String, String)>) -> Answer {
-    // Only what is listed is served: the directory also holds private keys.
+async fn model(State(registry): Runs, Path((name, file)): Path<(String, String)>) -> HttpResult {
+    // Serve only listed model files, because the run directory also contains private keys.
     let find =
-        move || model_history::list(&site.directory(&name)?).into_iter().find(|model| model.name == file);
+        move || model_history::list(&registry.directory(&name)?).into_iter().find(|model| model.name == file);
     let file = blocking(move || File::open(find()?.path).ok()).await?;
     let chunks = try_unfold(file, |file| async move {
-        let mut chunk = Vec::with_capacity(CHUNK);
-        let read = block_in_place(|| (&file).take(CHUNK as u64).read_to_end(&mut chunk));
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        let read = block_in_place(|| (&file).take(CHUNK_BYTES as u64).read_to_end(&mut chunk));
         read.map(|bytes| (bytes > 0).then_some((chunk, file)))
     });
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], Body::from_stream(chunks)).into_response())

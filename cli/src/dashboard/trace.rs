@@ -1,7 +1,7 @@
-//! Writes the last steps of a run in Chrome's Trace Event Format, which Perfetto opens.
+//! Exports the latest steps of a run in Chrome's Trace Event Format, which Perfetto opens.
 
 use std::collections::{BTreeMap, HashMap};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
@@ -10,56 +10,48 @@ use windlass_common::ids::ShardId;
 use windlass_common::wire::{Activity, Source, Span};
 use windlass_report::live::LiveRun;
 
-use super::registry::directories;
-use super::reader::{Look, Watched};
+use super::reader::{RunReader, RunSnapshot};
+use super::registry::run_directories;
 use crate::error::{Failure, OrExit, Outcome};
-use crate::ui::shell;
 
-/// How long the first spans of a run that is under way are waited for.
-const WITHIN: Duration = Duration::from_secs(5);
-/// The process ids of servers begin here, after those of all workers.
-const FIRST_SERVER: u32 = 10_000;
+/// How long to wait for the first spans of an active run.
+const SPANS_TIMEOUT: Duration = Duration::from_secs(5);
+/// The process IDs of servers start here, above those of all workers.
+const FIRST_SERVER_PID: u32 = 10_000;
 
-/// Writes the trace of the run in this folder, or of the newest one there.
+/// Writes the trace of the run in `root`, or of the most recent run below it, and returns the run's directory.
 ///
 /// # Errors
 /// If there is no run, it has no spans, or the file cannot be written.
-pub(super) fn write(root: &Path, file: &Path) -> Outcome<()> {
-    let Some(directory) = directories(root).into_iter().next() else {
-        return Err(Failure::new(
-            Exit::Input,
-            format!("{} holds no run; windlass train makes one", root.display()),
-        ));
+pub(crate) fn export_trace(root: &Path, file: &Path) -> Outcome<PathBuf> {
+    let Some(directory) = run_directories(root).into_iter().next() else {
+        return Err(Failure::new(Exit::Input, format!("no runs in {}", root.display()))
+            .with_hint("start one with `windlass train`"));
     };
-    let (mut watched, began) = (Watched::new(&directory), Instant::now());
-    let look = loop {
-        let look = watched.look();
-        if look.run.workers.iter().any(|worker| !worker.spans.is_empty()) {
-            break look;
+    let (mut reader, started_at) = (RunReader::new(&directory), Instant::now());
+    let snapshot = loop {
+        let snapshot = reader.snapshot();
+        if snapshot.run.workers.iter().any(|worker| !worker.spans.is_empty()) {
+            break snapshot;
         }
-        if !look.run.is_live || began.elapsed() > WITHIN {
-            let sentence =
-                format!("{} has no spans; take a run that is training or complete", directory.display());
-            return Err(Failure::new(Exit::Input, sentence));
+        if !snapshot.run.is_live || started_at.elapsed() > SPANS_TIMEOUT {
+            return Err(Failure::new(Exit::Input, format!("{} has no timeline data", directory.display()))
+                .with_hint("choose a run that is training or has completed"));
         }
-        std::thread::sleep(WITHIN / 20);
+        std::thread::sleep(SPANS_TIMEOUT / 20);
     };
-    std::fs::write(file, of(&look).to_string())
+    std::fs::write(file, to_json(&snapshot).to_string())
         .or_fail(Exit::System, format!("could not write {}", file.display()))?;
-    crate::ui::print(&format!(
-        "the last steps of {} are in {}; Perfetto opens it\n",
-        shell::path(&directory),
-        shell::path(file)
-    ))
+    Ok(directory)
 }
 
-/// The trace of a run: a track for each worker, shard and standby, and arrows along which each push goes.
-pub(super) fn of(Look { run, profiles }: &Look) -> Value {
+/// Builds a trace with one track per worker, shard and standby, and flow arrows that follow each push.
+pub(super) fn to_json(RunSnapshot { run, profiles }: &RunSnapshot) -> Value {
     let spans =
         || profiles.iter().flat_map(|profile| profile.spans.iter().map(|span| (profile.source, span)));
-    let zero = spans().map(|(_, span)| span.start_us).min().unwrap_or(0);
+    let origin_us = spans().map(|(_, span)| span.start_us).min().unwrap_or(0);
     let tracks: BTreeMap<Source, Track> =
-        profiles.iter().map(|p| (p.source, Track::of(p.source, run))).collect();
+        profiles.iter().map(|p| (p.source, Track::new(p.source, run))).collect();
     let mut events = Vec::new();
     for Track { pid, tid, process, thread } in tracks.values() {
         events.push(json!({"ph": "M", "name": "process_name", "pid": pid, "args": {"name": process}}));
@@ -78,21 +70,21 @@ pub(super) fn of(Look { run, profiles }: &Look) -> Value {
                 .into();
         }
         let (Track { pid, tid, .. }, ts, dur) =
-            (&tracks[&source], start_us - zero, end_us.saturating_sub(*start_us).max(1));
+            (&tracks[&source], start_us - origin_us, end_us.saturating_sub(*start_us).max(1));
         events.push(
             json!({"ph": "X", "name": activity, "pid": pid, "tid": tid, "ts": ts, "dur": dur, "args": args}),
         );
     }
     for (id, [from, to]) in arrows(&Vec::from_iter(spans())).into_iter().enumerate() {
         for (phase, (source, span)) in [("s", from), ("f", to)] {
-            let (Track { pid, tid, .. }, ts) = (&tracks[&source], span.start_us - zero);
+            let (Track { pid, tid, .. }, ts) = (&tracks[&source], span.start_us - origin_us);
             events.push(json!({"ph": phase, "bp": "e", "cat": "push", "name": "push", "id": id, "pid": pid, "tid": tid, "ts": ts}));
         }
     }
     json!({"traceEvents": events, "otherData": {"run": run.name, "mode": run.mode, "error": run.error}})
 }
 
-/// From the computation of each push to its update on each shard, and from there to the standby.
+/// Connects the computation of each push to its update on each shard, and that update to the standby.
 fn arrows<'a>(spans: &[(Source, &'a Span)]) -> Vec<[(Source, &'a Span); 2]> {
     let ends = spans.iter().filter(|(_, span)| matches!(span.activity, Activity::Compute | Activity::Update));
     let ends: HashMap<_, _> =
@@ -102,7 +94,7 @@ fn arrows<'a>(spans: &[(Source, &'a Span)]) -> Vec<[(Source, &'a Span); 2]> {
         let (Source::Shard(shard), &Span { step, push, .. }) = update else { continue };
         let computed = push.and_then(|(worker, _)| ends.get(&(Source::Worker(worker), step, push)));
         arrows.extend(computed.map(|&computed| [computed, update]));
-        // In sync a standby is sent the mean of a step, and not each push.
+        // In sync mode a standby receives the mean of a step instead of the individual pushes.
         let copied =
             [push, None].into_iter().find_map(|push| ends.get(&(Source::Standby(shard), step, push)));
         arrows.extend(copied.map(|&copied| [update, copied]));
@@ -110,7 +102,7 @@ fn arrows<'a>(spans: &[(Source, &'a Span)]) -> Vec<[(Source, &'a Span); 2]> {
     arrows
 }
 
-/// Where the spans of a source are drawn.
+/// The track on which the spans of a source are drawn.
 struct Track {
     pid: u32,
     tid: u32,
@@ -119,11 +111,11 @@ struct Track {
 }
 
 impl Track {
-    fn of(source: Source, run: &LiveRun) -> Self {
-        let shown = |shard: ShardId| run.shards.get(shard.index());
+    fn new(source: Source, run: &LiveRun) -> Self {
+        let shard_info = |shard: ShardId| run.shards.get(shard.index());
         let (server, tid, thread) = match source {
             Source::Worker(worker) => {
-                // Viewers take 0 for the kernel's idle task.
+                // Trace viewers reserve ID 0 for the kernel's idle task.
                 return Self {
                     pid: worker.0 + 1,
                     tid: worker.0 + 1,
@@ -131,15 +123,15 @@ impl Track {
                     thread: worker.to_string(),
                 };
             }
-            Source::Shard(shard) => (shown(shard).map(|s| s.server), 2 * shard.0, shard.to_string()),
+            Source::Shard(shard) => (shard_info(shard).map(|s| s.server), 2 * shard.0, shard.to_string()),
             Source::Standby(shard) => {
-                (shown(shard).and_then(|s| s.standby), 2 * shard.0 + 1, format!("standby {}", shard.0))
+                (shard_info(shard).and_then(|s| s.standby), 2 * shard.0 + 1, format!("standby {}", shard.0))
             }
         };
         let server = server.unwrap_or(0);
         Self {
-            pid: FIRST_SERVER + server,
-            tid: 2 * FIRST_SERVER + tid,
+            pid: FIRST_SERVER_PID + server,
+            tid: 2 * FIRST_SERVER_PID + tid,
             process: format!("server {server}"),
             thread,
         }
