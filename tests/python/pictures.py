@@ -1,20 +1,22 @@
-"""Takes pictures of every page of the dashboard from real runs, at three widths, light and dark.
+"""Takes screenshots of every dashboard page from real runs, at three widths and in both color schemes.
 
-pictures.py FOLDER. Those of the README are among them: dashboard.png and timeline.png.
+Usage: pictures.py DIRECTORY. The output includes dashboard.png and timeline.png, which the manual uses.
 """
 
 import sys
+import tempfile
 from pathlib import Path
 
-from watching import WIDTHS, Site, misplaced, until
+from watching import WIDTHS, Dashboard, layout_problems
+from workspace import until
 
 FEDERATED = (
-    "--mode fedavg --clients 30 --cohort 6 --ask 8 --quorum 3 --dropout 0.1 --partition dirichlet:3 "
+    "--mode fedavg --clients 30 --cohort 6 --ask 8 --quorum 3 --client-dropout 0.1 --partition dirichlet:3 "
     "--rounds 30 --client-holdout 0.1 --keep all --link-rate 300mbit --workers 4"
 )
 STRAGGLER = (
     "--workers 4 --replicas 1 --step-time const:25ms --slow-workers 1 --slow-factor 2 --link-rate 200mbit "
-    "--push-codec int8 --pull-codec int8 --evaluate-every 6000 --checkpoint-every 10s --passes 10"
+    "--push-codec int8 --pull-codec int8 --evaluate-every 6000 --checkpoint-every 10s --epochs 10"
 )
 PAGES = {
     "runs": "/?over=bytes",
@@ -26,28 +28,28 @@ PAGES = {
 }
 
 
-def main(folder: str) -> None:
-    """Ends with an error if texts overlap."""
-    wrong = []
-    with Site() as site:
-        site.train("async", "--mode async --passes 2 --evaluate-every 6000").wait()
-        site.train("federated", FEDERATED).wait()
-        site.train("straggler", STRAGGLER)
-        until(lambda: site.api("straggler")["examples"] > 90_000, 120)
-        page = site.browser()
+def main(directory: str) -> None:
+    """Writes the screenshots, and exits with an error if a page has layout problems."""
+    problems = []
+    with tempfile.TemporaryDirectory() as work, Dashboard(Path(work)) as dashboard:
+        dashboard.start_run("async", "--mode async --epochs 2 --evaluate-every 6000").finish()
+        dashboard.start_run("federated", FEDERATED).finish()
+        dashboard.start_run("straggler", STRAGGLER)
+        until(lambda: dashboard.api("straggler")["examples"] > 90_000)
+        page = dashboard.open_browser()
         for name, file, height in [("run", "dashboard.png", 640), ("workers", "timeline.png", 820)]:
             page.set_viewport_size({"width": 1360, "height": height})
             page.goto(PAGES[name])
-            page.screenshot(path=Path(folder, file))
+            page.screenshot(path=Path(directory, file))
         for name, path in PAGES.items():
             page.goto(path)
             for width in WIDTHS:
                 page.set_viewport_size({"width": width, "height": 600})
-                wrong += [f"{name} at {width}: {fault}" for fault in misplaced(page)]
+                problems += [f"{name} at {width}: {problem}" for problem in layout_problems(page)]
                 for scheme in "light", "dark":
                     page.emulate_media(color_scheme=scheme)
-                    page.screenshot(path=Path(folder, f"{name}-{width}-{scheme}.png"), full_page=True)
-    sys.exit("\n".join(wrong) or None)
+                    page.screenshot(path=Path(directory, f"{name}-{width}-{scheme}.png"), full_page=True)
+    sys.exit("\n".join(problems) or None)
 
 
 if __name__ == "__main__":
