@@ -77,7 +77,7 @@ def test_it_trains(start, mode, flags):
     summary = json.loads((cluster.run / "summary.json").read_text())
     assert summary["completed"] and (summary["mode"], summary["servers"], summary["workers"]) == (mode, 2, 2)
     evaluation = json.loads(subprocess.check_output(["windlass", "eval", "--json", cluster.run]))
-    assert evaluation["accuracy"] > 0.7 and "accuracy" in output
+    assert evaluation["test_accuracy"] > 0.7 and "accuracy" in output
 
 
 @pytest.mark.parametrize(("send", "number"), [(os.killpg, signal.SIGINT), (os.kill, signal.SIGTERM)])
