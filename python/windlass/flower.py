@@ -56,16 +56,17 @@ class _App:
 
     def context(self, client: int | None = None) -> Context:
         """Returns the context for a client, or for the ServerApp if `client` is None."""
-        node_config = {} if client is None else {"partition-id": client, "num-partitions": self.clients}
+        node_config: dict[str, Any] = {}
+        if client is not None:
+            node_config = {"partition-id": client, "num-partitions": self.clients}
         return Context(1, 0 if client is None else client + 1, node_config, RecordDict(), self._config)
 
     def call_client(self, client: int, message_type: str, content: RecordDict) -> RecordDict:
         """Passes a message to the ClientApp, and returns the content of its reply."""
-        reply = self.client(Message(content, client + 1, message_type), self.context(client))
+        reply: Message = self.client(Message(content, client + 1, message_type), self.context(client))
         if reply.has_error():
             raise Refused(f"client {client} failed: {reply.error.reason}")
-        content = reply.content
-        return content
+        return reply.content
 
 
 class _Grid:
@@ -109,13 +110,13 @@ def _strategy_start(app: _App) -> Callable[..., Result]:
         def fit(parameters: list[Any], config: dict[str, Any]) -> tuple[list[Any], int, dict[str, Any]]:
             content = to_content(parameters, config["round"] + 1, train_config)
             reply = app.call_client(config["client"], "train", content)
-            metrics = dict(next(iter(reply.metric_records.values())))
+            metrics: dict[str, Any] = dict(next(iter(reply.metric_records.values())))
             trained = next(iter(reply.array_records.values()))
             return [trained[name].numpy() for name in names], int(metrics.pop(weight_key)), metrics
 
         evaluations = 0
 
-        def evaluate(parameters: list[Any]) -> dict[str, float]:
+        def evaluate(parameters: list[Any]) -> dict[str, Any]:
             nonlocal evaluations
             centralized = evaluate_fn(evaluations, to_record(parameters)) if evaluate_fn else None
             evaluations += 1
@@ -161,7 +162,7 @@ def main() -> None:
         app = _App(args.app.resolve(), args.clients, args.run_config)
     except Refused as error:
         sys.exit(f"error: {error}")
-    Strategy.start = _strategy_start(app)
+    Strategy.start = _strategy_start(app)  # type: ignore[method-assign]
     app.server(_Grid(), app.context())
 
 
