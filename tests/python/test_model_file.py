@@ -16,7 +16,7 @@ LIBRARIES = ["numpy", "torch", "keras"]
 
 def documented_code():
     """Returns the manual's code blocks by library. The others build on the one for NumPy."""
-    page = (ROOT / "docs/python.md").read_text()
+    page = (ROOT / "docs/reference/formats.md").read_text()
     blocks = re.findall(r"```python\n(.*?)```", page.split("## Loading a built-in model")[1], re.DOTALL)
     return dict(zip(LIBRARIES, blocks, strict=True))
 
