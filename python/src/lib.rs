@@ -1,6 +1,6 @@
-//! The client for Python: numpy arrays in place of buffers, exceptions in place of errors.
+//! Python bindings for the worker client, with NumPy arrays as buffers and exceptions as errors.
 //!
-//! While a call waits for the network, other Python threads run, and signals are handled.
+//! While a call waits for the network, it releases the GIL and still handles signals.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,14 +21,14 @@ use windlass_worker::client::{
 };
 use windlass_worker::emulation::{Begun, Emulation};
 
-create_exception!(windlass, WindlassError, PyException, "Training together with others has failed.");
-create_exception!(windlass, Refused, WindlassError, "This worker may not take part, or not in this way.");
-create_exception!(windlass, RunEnded, WindlassError, "The run has ended, or its servers are gone.");
+create_exception!(windlass, WindlassError, PyException, "The base class of Windlass errors.");
+create_exception!(windlass, Refused, WindlassError, "Windlass rejected a call, or rejected this worker.");
+create_exception!(windlass, RunEnded, WindlassError, "The run has ended, or its servers cannot be reached.");
 
-/// How often Python is asked whether a signal is to be handled.
-const SIGNALS: Duration = Duration::from_millis(100);
+/// How often a blocked call checks for pending Python signals.
+const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A worker's place in a run.
+/// A worker's connection to a run.
 #[pyclass(frozen)]
 #[derive(Debug)]
 struct Client {
@@ -38,20 +38,24 @@ struct Client {
     pace: Mutex<Pace>,
 }
 
-/// Makes the steps of a script last as `--step-time` says.
+/// Pads a script's steps to the duration that `--step-time` specifies.
 #[derive(Debug)]
 struct Pace {
     emulation: Emulation,
     begun: Begun,
-    /// Whether a step ends with each push, and not only where the script says so.
-    is_by_push: bool,
+    /// Whether each push ends a step. With `--sync-every`, the script reports its local steps instead.
+    push_ends_step: bool,
 }
 
 impl Pace {
-    fn of(client: &BlockingClient) -> Self {
+    fn new(client: &BlockingClient) -> Self {
         let emulation =
             Emulation::new(client.plan(), client.worker(), Step(0)).reporting_to(client.timeline());
-        Self { begun: emulation.begin(), emulation, is_by_push: client.plan().training.interval.is_none() }
+        Self {
+            begun: emulation.begin(),
+            emulation,
+            push_ends_step: client.plan().training.interval.is_none(),
+        }
     }
 
     fn begin(&mut self) -> Begun {
@@ -65,36 +69,36 @@ impl Pace {
     }
 }
 
-/// A client, and what its worker has done so far.
+/// A connected client and its worker's statistics.
 #[derive(Debug)]
 struct Joined {
-    /// A push that has begun during a backward pass. It is dropped first, since the client waits for it.
+    /// A push that started during a backward pass. It must be dropped before the client, which waits for it.
     overlapped: Option<OverlappedPush>,
     client: BlockingClient,
     steps: u64,
     work: u64,
-    /// When it had its first values, and when its last push was done.
+    /// When the first pull and the latest push completed.
     began: Option<Instant>,
     ended: Instant,
-    /// The time that its pushes took. All other time went into gradients.
+    /// The time spent waiting for pushes. All other time counts as computation.
     waited: Duration,
 }
 
 impl Joined {
-    /// Pushes by this call, and counts. Nobody waits for what goes on behind the training.
+    /// Runs a push and updates the statistics. A background push does not count as waiting.
     fn push<T>(
         &mut self,
         examples: u32,
-        (pace, is_behind): (&Mutex<Pace>, bool),
+        (pace, in_background): (&Mutex<Pace>, bool),
         call: impl FnOnce(&mut BlockingClient) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {
-        if let pace @ Pace { is_by_push: true, .. } = &mut *pace.lock() {
+        if let pace @ Pace { push_ends_step: true, .. } = &mut *pace.lock() {
             pace.end();
         }
         let before = Instant::now();
         let pushed = call(&mut self.client)?;
         self.ended = Instant::now();
-        if !is_behind {
+        if !in_background {
             self.waited += self.ended - before;
             pace.lock().begin();
         }
@@ -103,27 +107,27 @@ impl Joined {
         Ok(pushed)
     }
 
-    /// What it has measured. The client adds what it knows of its exchanges.
+    /// The worker's statistics. The client adds its own network measurements.
     fn report(&self) -> WorkerReport {
         let active = self.began.map_or(Duration::ZERO, |began| self.ended.saturating_duration_since(began));
         WorkerReport {
             steps: self.steps,
             work: self.work,
-            compute_us: us(active.saturating_sub(self.waited)),
-            active_us: us(active),
+            compute_us: micros(active.saturating_sub(self.waited)),
+            active_us: micros(active),
             ..WorkerReport::default()
         }
     }
 }
 
-fn us(time: Duration) -> u64 {
+fn micros(time: Duration) -> u64 {
     time.as_micros().try_into().unwrap_or(u64::MAX)
 }
 
-/// Resolves when a signal has raised an exception, which stays set.
-async fn signalled() {
+/// Resolves when a signal handler has raised an exception, and leaves that exception pending.
+async fn signal_raised() {
     loop {
-        tokio::time::sleep(SIGNALS).await;
+        tokio::time::sleep(SIGNAL_CHECK_INTERVAL).await;
         let is_raised = Python::attach(|py| py.check_signals().map_err(|error| error.restore(py)).is_err());
         if is_raised {
             return;
@@ -131,8 +135,13 @@ async fn signalled() {
     }
 }
 
+/// Moves the hint of a library error, written as `problem; hint: remedy`, to a separate line.
+fn split_hint(message: &str) -> String {
+    message.replace("; hint: ", "\nhint: ")
+}
+
 fn exception(error: &ClientError) -> PyErr {
-    let text = error.to_string();
+    let text = split_hint(&error.to_string());
     match error {
         ClientError::Rejected(_)
         | ClientError::WrongRole { .. }
@@ -144,35 +153,36 @@ fn exception(error: &ClientError) -> PyErr {
     }
 }
 
-/// The result of a call, unless a signal has raised an exception meanwhile.
-fn outcome<T>(py: Python<'_>, result: Result<T, ClientError>) -> PyResult<T> {
+/// Converts the result of a call. An exception from a signal handler takes precedence.
+fn to_python<T>(py: Python<'_>, result: Result<T, ClientError>) -> PyResult<T> {
     match PyErr::take(py) {
         Some(raised) => Err(raised),
         None => result.map_err(|error| exception(&error)),
     }
 }
 
-/// Where what a worker trains first differs from the model of its run.
-fn difference(model: &Model, variables: &[(String, Vec<u64>)], untrained: &str) -> Option<String> {
-    let most = model.variables.len().max(variables.len());
-    for i in 0..most {
-        let of_run = model.variables.get(i).map(|v| (v.name.as_str(), v.shape.as_slice()));
-        let own = variables.get(i).map(|(name, shape)| (name.as_str(), shape.as_slice()));
+/// Describes the first difference between a worker's model and the run's, and how to fix it.
+fn model_mismatch(model: &Model, variables: &[(String, Vec<u64>)], untrained: &str) -> Option<String> {
+    let count = model.variables.len().max(variables.len());
+    for i in 0..count {
+        let in_run = model.variables.get(i).map(|v| (v.name.as_str(), v.shape.as_slice()));
+        let in_worker = variables.get(i).map(|(name, shape)| (name.as_str(), shape.as_slice()));
         let describe = |variable: Option<(&str, &[u64])>| match variable {
             Some((name, shape)) => format!("{name} of shape {shape:?}"),
-            None => "no further variable".to_owned(),
+            None => "no more variables".to_owned(),
         };
-        if of_run != own {
+        if in_run != in_worker {
             return Some(format!(
-                "the run trains {}, and this worker {}; all must train the same variables",
-                describe(of_run),
-                describe(own)
+                "the model differs between workers: the run has {}, but this worker has {}; hint: build the same \
+                 model on every worker, and when resuming",
+                describe(in_run),
+                describe(in_worker)
             ));
         }
     }
-    let sentence =
-        "the parameters that are not trained are others than in the run: load them, or seed them alike";
-    (model.untrained != untrained).then(|| sentence.to_owned())
+    let message = "this worker's frozen parameters differ from the run's; hint: load the same weights, or set the \
+                   same seed, on every worker";
+    (model.untrained != untrained).then(|| message.to_owned())
 }
 
 fn step(next: Next) -> Option<u64> {
@@ -183,7 +193,7 @@ fn step(next: Next) -> Option<u64> {
 }
 
 impl Client {
-    /// Calls the client without holding up other threads of Python.
+    /// Calls the client with the GIL released.
     fn call<T: Send>(
         &self,
         py: Python<'_>,
@@ -191,16 +201,16 @@ impl Client {
     ) -> PyResult<T> {
         let result = py.detach(|| match &mut *self.inner.lock() {
             Some(joined) => call(joined),
-            None => Err(ClientError::Ended("this worker has left it".into())),
+            None => Err(ClientError::Ended("this worker has already left the run".into())),
         });
-        outcome(py, result)
+        to_python(py, result)
     }
 }
 
 #[pymethods]
 impl Client {
-    /// Joins the run of this coordinator with the identity in this file. It must train these variables. Of what is not
-    /// trained there is a digest.
+    /// Joins the coordinator's run with the identity in the given file. The run's model must match `variables` and
+    /// `untrained`, which is a hash of the frozen parameters.
     #[new]
     fn new(
         py: Python<'_>,
@@ -213,30 +223,30 @@ impl Client {
         let mut options = JoinOptions::new(coordinator, Path::new(identity))
             .map_err(|error| Refused::new_err(error.to_string()))?;
         options.connect_deadline = Duration::from_secs(connect_deadline);
-        let client = outcome(py, py.detach(|| BlockingClient::join(options, signalled())))?;
-        if let Some(sentence) = difference(&client.plan().model, &variables, untrained) {
-            // The others would wait for this worker.
-            let told = py.detach(|| client.abort(sentence.clone()));
-            return Err(told.map_or_else(|error| exception(&error), |()| Refused::new_err(sentence)));
+        let client = to_python(py, py.detach(|| BlockingClient::join(options, signal_raised())))?;
+        if let Some(message) = model_mismatch(&client.plan().model, &variables, untrained) {
+            // Abort the run, because the other workers would wait for this one.
+            py.detach(|| client.abort(message.clone())).map_err(|error| exception(&error))?;
+            return Err(Refused::new_err(split_hint(&message)));
         }
         let local_steps = client.local_steps().unwrap_or_default();
         let (began, ended, waited) = (None, Instant::now(), Duration::ZERO);
-        let (timeline, pace) = (Arc::clone(client.timeline()), Mutex::new(Pace::of(&client)));
+        let (timeline, pace) = (Arc::clone(client.timeline()), Mutex::new(Pace::new(&client)));
         let joined = Joined { overlapped: None, client, steps: 0, work: 0, began, ended, waited };
         Ok(Self { inner: Mutex::new(Some(joined)), local_steps, timeline, pace })
     }
 
-    /// The clients that this worker is to train on the values at hand.
+    /// The federated clients that this worker must train in the current round.
     fn clients(&self, py: Python<'_>) -> PyResult<Vec<u32>> {
         self.call(py, |joined| Ok(joined.client.clients().iter().map(|id| id.0).collect()))
     }
 
-    /// The clients that belong to this worker.
+    /// The federated clients that are assigned to this worker.
     fn assigned(&self, py: Python<'_>) -> PyResult<Vec<u32>> {
         self.call(py, |joined| Ok(joined.client.assigned().iter().map(|id| id.0).collect()))
     }
 
-    /// Fetches the newest values. Returns their step, or None if the training is over.
+    /// Pulls the latest parameters. Returns their step, or None if training is over.
     fn pull(&self, py: Python<'_>, mut values: PyReadwriteArray1<'_, f32>) -> PyResult<Option<u64>> {
         let values = values.as_slice_mut()?;
         self.call(py, |joined| {
@@ -247,7 +257,7 @@ impl Client {
         })
     }
 
-    /// Pushes a gradient without fetching values.
+    /// Pushes a gradient without pulling parameters.
     fn push(
         &self,
         py: Python<'_>,
@@ -267,21 +277,21 @@ impl Client {
         })
     }
 
-    /// Sends a gradient that is still being computed, from this variable on. `push_pull` of the same array must be the
-    /// next other call, and ends the push.
+    /// Sends part of a gradient that is still being computed, from `variable` onward. After any number of these calls,
+    /// the next call must be `push_pull` with the same array, which completes the push.
     fn push_from(
         &self,
         py: Python<'_>,
         variable: usize,
         gradient: PyReadonlyArray1<'_, f32>,
         examples: u32,
-        rate: f32,
+        lr: f32,
     ) -> PyResult<()> {
         let gradient = gradient.as_slice()?;
         self.call(py, |Joined { overlapped, client, .. }| {
             if overlapped.is_none() && client.plan().training.overlap {
                 let work = client.batch(examples, f32::NAN);
-                *overlapped = Some(OverlappedPush::begin(client, work, Some(rate))?);
+                *overlapped = Some(OverlappedPush::begin(client, work, Some(lr))?);
             }
             if let Some(push) = overlapped {
                 push.send_from(variable, gradient);
@@ -290,10 +300,10 @@ impl Client {
         })
     }
 
-    /// Pushes a gradient, given in pieces, and fetches the newest values. Returns their step, or None if the training
-    /// is over. The servers apply it at this rate, or else at that of the plan.
-    #[pyo3(signature = (gradient, examples, loss, values, of_client=None, rate=None, behind=false))]
-    #[expect(clippy::too_many_arguments, reason = "Python names them")]
+    /// Pushes a gradient, given in pieces, and pulls the latest parameters. Returns their step, or None if training is
+    /// over. `lr` overrides the plan's learning rate.
+    #[pyo3(signature = (gradient, examples, loss, values, of_client=None, lr=None, in_background=false))]
+    #[expect(clippy::too_many_arguments, reason = "this is the Python signature")]
     fn push_pull(
         &self,
         py: Python<'_>,
@@ -302,53 +312,53 @@ impl Client {
         loss: f32,
         mut values: PyReadwriteArray1<'_, f32>,
         of_client: Option<u32>,
-        rate: Option<f32>,
-        behind: bool,
+        lr: Option<f32>,
+        in_background: bool,
     ) -> PyResult<Option<u64>> {
         let pieces = gradient.iter().map(|piece| piece.as_slice()).collect::<Result<Vec<_>, _>>()?;
         let values = values.as_slice_mut()?;
-        if behind {
+        if in_background {
             self.timeline.goes_behind();
         }
         self.call(py, |joined| {
             let overlapped = joined.overlapped.take();
-            joined.push(examples, (&self.pace, behind), |client| {
+            joined.push(examples, (&self.pace, in_background), |client| {
                 if let (Some(push), [gradient]) = (overlapped, &pieces[..]) {
                     return push.end(client, gradient, values).map(step);
                 }
                 let of_client = ClientId(of_client.unwrap_or(client.worker().0));
                 let work = Work { client: of_client, examples, work: examples.into(), loss };
-                client.push_pull_surely(&pieces, (work, rate), values).map(step)
+                client.push_pull_surely(&pieces, (work, lr), values).map(step)
             })
         })
     }
 
-    /// Says that this worker has done its part, and fetches the result when all have. Returns a step instead if the
-    /// training was over, has gone back, and needs this worker again.
+    /// Reports that this worker has finished, waits for the others, and pulls the final parameters. Returns a step
+    /// instead if the run has rolled back and needs this worker again.
     fn result(&self, py: Python<'_>, mut values: PyReadwriteArray1<'_, f32>) -> PyResult<Option<u64>> {
         let values = values.as_slice_mut()?;
         self.call(py, |joined| joined.client.result(values).map(step))
     }
 
-    /// Notes that the training begins to wait for a push that goes on behind it.
+    /// Records that training starts waiting for a background push.
     fn catch_up(&self) {
         self.timeline.catches_up(Instant::now());
     }
 
-    /// Notes how many seconds the training has waited for a push that went on behind it.
+    /// Records how long training waited for a background push.
     fn waited(&self, seconds: f64) {
         if let Some(joined) = &mut *self.inner.lock() {
             joined.waited += Duration::from_secs_f64(seconds.max(0.0));
         }
     }
 
-    /// Notes a step that this worker has made by itself, so that others know that its next push comes.
+    /// Records a local step, which shows the coordinator that this worker is making progress.
     fn step_alone(&self, py: Python<'_>) {
         py.detach(|| self.pace.lock().end());
         self.local_steps.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Tells those who watch the run what this script measures.
+    /// Reports the script's custom metrics.
     fn log(&self, py: Python<'_>, metrics: BTreeMap<String, f64>) -> PyResult<()> {
         self.call(py, |joined| joined.client.log(metrics.into_iter().collect()))
     }
@@ -358,15 +368,15 @@ impl Client {
         let Some(joined) = self.inner.lock().take() else { return Ok(()) };
         let report = WorkerReport { finished: true, ..joined.report() };
         let left = py.detach(|| joined.client.leave(report));
-        outcome(py, left)
+        to_python(py, left)
     }
 
-    /// Ends the run for all, and says why.
+    /// Fails the run for all workers, with a reason.
     fn abort(&self, py: Python<'_>, reason: String) -> PyResult<()> {
         let Some(Joined { overlapped, client, .. }) = self.inner.lock().take() else { return Ok(()) };
         drop(overlapped);
-        let told = py.detach(|| client.abort(reason));
-        outcome(py, told)
+        let aborted = py.detach(|| client.abort(reason));
+        to_python(py, aborted)
     }
 }
 

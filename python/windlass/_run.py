@@ -384,7 +384,8 @@ class Run:
         """Internal: fails the run for all workers, because this one cannot continue."""
         if self._client is not None:
             with contextlib.suppress(WindlassError):  # The run may have ended already.
-                self._client.abort(reason)
+                # Between processes, a hint stays on the line of its error.
+                self._client.abort(reason.replace("\nhint: ", "; hint: "))
 
 
 # Runs that this script has joined and not finished. The other workers wait until it finishes or aborts them.
