@@ -1,0 +1,100 @@
+"""The Python API and the interrupted runs of released versions keep working. See tests/released/README.md."""
+
+import csv
+import importlib.util
+import json
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+RELEASED = Path(__file__).parents[1] / "released"
+SCRIPT = ["--", sys.executable, "train.py"]
+
+
+def needs(*modules):
+    """Skips a test unless these modules are installed, without the cost of importing them."""
+    missing = [module for module in modules if importlib.util.find_spec(module) is None]
+    return pytest.mark.skipif(bool(missing), reason=f"needs {', '.join(missing)}")
+
+
+def run(command, directory):
+    done = subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=600, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.fixture
+def scripts(tmp_path):
+    """A writable copy of the interrupted runs."""
+    return shutil.copytree(RELEASED / "09acf24/scripts", tmp_path / "scripts")
+
+
+def read_events(run_dir):
+    return [json.loads(line) for line in (run_dir / "events.jsonl").read_text().splitlines()]
+
+
+def resume(run_dir, *arguments):
+    """Resumes a run to its end and checks that it did not start over. Returns its summary and its output."""
+    old_summary, old_events = json.loads((run_dir / "summary.json").read_text()), read_events(run_dir)
+    latest = max(event["number"] for event in old_events if event["event"] == "checkpoint")
+    manifest = (run_dir / f"checkpoints/checkpoint-{latest:08}/manifest").read_text()
+    saved_steps = json.loads(manifest.partition("\n")[2])["steps"]
+    output = run(["windlass", "train", "--resume", run_dir.name, *arguments], run_dir.parent)
+    summary, events = json.loads((run_dir / "summary.json").read_text()), read_events(run_dir)
+
+    assert summary["completed"]
+    assert old_summary.keys() - summary.keys() == set()
+    assert events[: len(old_events)] == old_events
+    new_events = events[len(old_events) :]
+    assert [event["checkpoint"] for event in new_events if event["event"] == "restored"] == [latest]
+    assert min(event["step"] for event in new_events if event["event"] == "applied") == saved_steps
+    return summary, output
+
+
+def assert_same_model(run_dir):
+    from safetensors.numpy import load_file
+
+    found, expected = load_file(run_dir / "model.safetensors"), load_file(f"{run_dir}.end.safetensors")
+    assert found.keys() == expected.keys()
+    for name in expected:
+        np.testing.assert_allclose(found[name], expected[name], rtol=0, atol=1e-4, err_msg=name)
+
+
+@needs("torch", "keras", "jax")
+@pytest.mark.parametrize("release", sorted(path.parent.name for path in RELEASED.glob("*/python")))
+def test_public_names_and_parameters_still_exist(release, tmp_path):
+    directory = RELEASED / release / "python"
+    found = run([sys.executable, directory / "signatures.py"], tmp_path).splitlines()
+    expected = (directory / "signatures.txt").read_text().splitlines()
+    assert [line for line in expected if line not in found] == []
+
+
+@needs("sklearn", "safetensors")
+def test_csv_run_resumes_to_the_same_model(scripts):
+    from sklearn.datasets import load_wine
+
+    wine = load_wine()
+    with (scripts / "wine.csv").open("w", newline="") as file:
+        rows = [[*row, label] for row, label in zip(wine.data.tolist(), wine.target.tolist(), strict=True)]
+        csv.writer(file, lineterminator="\n").writerows([[*wine.feature_names, "label"], *rows])
+    resume(scripts / "table")
+    assert_same_model(scripts / "table")
+
+
+@needs("torch", "safetensors")
+def test_sync_script_resumes_to_the_same_model(scripts):
+    summary, _ = resume(scripts / "sync", *SCRIPT)
+    assert summary["steps"] == 300
+    assert_same_model(scripts / "sync")
+
+
+@needs("torch")
+def test_diloco_script_resumes_and_learns(scripts):
+    summary, output = resume(scripts / "diloco", *SCRIPT)
+    assert summary["steps"] == 60
+    assert float(re.search(r"^accuracy (\S+)$", output, re.MULTILINE)[1]) > 0.9
