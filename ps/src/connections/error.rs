@@ -17,4 +17,9 @@ impl SessionError {
     pub(crate) fn is_silence(&self) -> bool {
         matches!(self, Self::Frame(FrameError::Lost(ConnectionLost::Silent)))
     }
+
+    /// Whether the peer closed the connection because it cannot continue. An orderly close has code 0.
+    pub(crate) fn is_withdrawal(&self) -> bool {
+        matches!(self, Self::Frame(FrameError::Lost(ConnectionLost::ClosedByPeer { code: 1.., .. })))
+    }
 }

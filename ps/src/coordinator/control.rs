@@ -56,6 +56,9 @@ pub(crate) async fn serve(
         let body = Body::Refused(reason.clone());
         tell(&reader.control.inputs, Input::Send { session, body }).await;
     }
+    if result.as_ref().is_err_and(SessionError::is_withdrawal) {
+        tell(&reader.control.inputs, Input::Event(Event::Withdrew { session, why: why.clone() })).await;
+    }
     let silent = result.as_ref().is_err_and(SessionError::is_silence);
     tell(&reader.control.inputs, Input::Event(Event::Lost { session, why, silent })).await;
     result

@@ -116,6 +116,7 @@ impl Played {
                 Event::WorkerLeft { session: self.session(&first()?)?, report }
             }
             "lost" => Event::Lost { session: self.session(&first()?)?, why: rest(), silent: false },
+            "withdrew" => Event::Withdrew { session: self.session(&first()?)?, why: rest() },
             "silent" => Event::Lost { session: self.session(&first()?)?, why: rest(), silent: true },
             "heartbeat" => {
                 let step = Step(command.or("step", 0)?);

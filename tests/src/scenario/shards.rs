@@ -93,7 +93,7 @@ pub(super) fn plan(command: &Command, servers: u32, shards_per_server: u32) -> R
             evaluate_every: command.or("evaluate", 1 << 40)?,
             overlap: true,
         },
-        codecs: Codecs::default(),
+        codecs: Codecs { push: command.or("push_codec", Codecs::default().push)?, ..Codecs::default() },
         optimizer: command.optimizer()?,
         schedule: constant(command.or("rate", 0.5)?),
         checkpoints: Checkpoints { every: command.or("checkpoints", Every::Never)?, keep: 2 },

@@ -236,7 +236,8 @@ impl ControlStream {
         }
     }
 
-    /// Closes the connection to the coordinator and says why, so that server 0 can tell those who look there.
+    /// Closes the connection to the coordinator with a reason. The nonzero code tells the coordinator that this
+    /// worker withdraws, so a run that can do without it does not wait for it to begin.
     pub(crate) fn give_up(&self, why: &str) {
         self.coordinator.close(1, why);
     }

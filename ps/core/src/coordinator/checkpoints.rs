@@ -7,7 +7,7 @@ use windlass_common::ids::{
     Examples, Incarnation, Lineage, MembershipVersion, Sequence, ServerId, ShardId, Step, WorkerId,
 };
 use windlass_common::plan::{Every, Plan};
-use windlass_common::wire::{Body, CheckpointStatus, Checkpointed, Order, Phase, Stop};
+use windlass_common::wire::{Body, CheckpointStatus, Checkpointed, Order, Phase, Stop, WorkerState};
 
 use super::ending::not_written;
 use super::{Coordinator, Effect, Restore};
@@ -112,6 +112,11 @@ impl Checkpoints {
             },
             last: None,
         }
+    }
+
+    /// Whether the run is shutting down, and waits only for its last checkpoint.
+    pub(super) fn is_last(&self) -> bool {
+        self.last.is_some()
     }
 
     fn is_due(&self, now: Time, steps: u64) -> bool {
@@ -222,21 +227,39 @@ impl Coordinator {
         }
     }
 
-    /// Ends a run that is to end and has not done so in time.
+    /// Ends a run that is shutting down if its last checkpoint is overdue or can never be completed.
     pub(super) fn give_up_ending(&mut self, now: Time, out: &mut Vec<Effect>) {
-        if let Some((reason, deadline)) = &self.checkpoints.last
-            && now >= *deadline
-        {
-            let mut reason = format!("{reason}; a last checkpoint was not kept within {GRACE_S} s");
-            let CheckpointStatus { newest, failure, .. } = &self.checkpoints.status;
-            if !failure.is_empty() {
-                reason += &format!(": {failure}");
+        let Some((reason, deadline)) = &self.checkpoints.last else { return };
+        let CheckpointStatus { newest, failure, .. } = &self.checkpoints.status;
+        let mut reason = match self.why_checkpoint_is_impossible() {
+            Some(why) => format!("{reason}; a final checkpoint cannot be saved: {why}"),
+            None if now < *deadline => return,
+            None if failure.is_empty() => {
+                format!("{reason}; a last checkpoint was not kept within {GRACE_S} s")
             }
-            if let Some(newest) = newest {
-                reason += &format!("; checkpoint {} is the newest", newest.number);
-            }
-            self.fail(reason, out);
+            None => format!("{reason}; a last checkpoint was not kept within {GRACE_S} s: {failure}"),
+        };
+        if let Some(newest) = newest {
+            reason += &format!("; checkpoint {} is the newest", newest.number);
         }
+        self.fail(reason, out);
+    }
+
+    /// Why the running checkpoint needs something that only a dead worker could provide. A worker that is merely
+    /// silent may still come back.
+    fn why_checkpoint_is_impossible(&self) -> Option<String> {
+        let running = self.checkpoints.running.as_ref()?;
+        let mut dead = self.workers.iter().filter(|(_, w)| w.member && w.state == WorkerState::Dead);
+        dead.find_map(|(id, worker)| {
+            // A worker that died after the checkpoint began may have sent its residuals.
+            if self.plan.codecs.push.is_biased() && worker.lost_at <= running.began {
+                return Some(format!("{id} died, and its compression residuals were lost with it"));
+            }
+            // In sync a push that reached only some shards is not voided: the worker has to send it again.
+            let needed = running.before.as_ref()?.get(id)?;
+            (worker.settled_at? < *needed)
+                .then(|| format!("{id} died after its last gradient had reached only some of the shards"))
+        })
     }
 
     /// Begins a checkpoint if one is due, and postpones one that takes too long.
@@ -385,7 +408,7 @@ impl Coordinator {
         let checkpoints = &mut self.checkpoints;
         let number = checkpoints.running.take().map_or(0, |r| r.number);
         // The last one may have failed because a worker has left, which the next does not need.
-        let is_last = checkpoints.last.is_some();
+        let is_last = checkpoints.is_last();
         checkpoints.asked |= is_last;
         checkpoints.not_before = now.plus_seconds(if is_last { 1 } else { AGAIN_AFTER_S });
         // A checkpoint that was due stays due.

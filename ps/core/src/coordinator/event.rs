@@ -85,6 +85,14 @@ pub enum Event {
         /// Its measurements.
         report: WorkerReport,
     },
+    /// A worker has closed its connection because it cannot take part, for example with data that does not fit
+    /// the plan. [`Event::Lost`] follows, as for every session.
+    Withdrew {
+        /// Its session.
+        session: SessionId,
+        /// Its reason.
+        why: String,
+    },
     /// A control stream has ended.
     Lost {
         /// The stream.

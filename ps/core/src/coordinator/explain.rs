@@ -86,7 +86,9 @@ pub(super) fn missing(of: &Coordinator) -> String {
     let is_away = |s: &ServerId| !of.is_placed() && !of.servers.contains_key(s);
     let servers = (0..of.plan.cluster.servers).map(ServerId).filter(is_away);
     let mut names: Vec<String> = servers.map(|s| s.to_string()).collect();
-    let absent = of.workers.iter().filter(|(_, w)| !w.is_active()).map(|(id, _)| *id);
+    let is_alone = !of.workers.values().any(Worker::is_active);
+    let is_awaited = |w: &Worker| !w.is_active() && (is_alone || !of.is_excused(w));
+    let absent = of.workers.iter().filter(|(_, w)| is_awaited(w)).map(|(id, _)| *id);
     match of.plan.cluster.membership {
         Membership::Fixed => names.extend(absent.map(|w| w.to_string())),
         Membership::Elastic { .. } => {

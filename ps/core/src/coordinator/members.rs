@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use windlass_common::ids::{Incarnation, ShardId, Step, WorkerId};
+use windlass_common::ids::{Incarnation, Sequence, ShardId, Step, WorkerId};
 use windlass_common::plan::Membership;
 use windlass_common::wire::{Body, Member, Order, Phase, Reject, Resume, Task, WorkerReport, WorkerState};
 
@@ -27,8 +27,12 @@ pub(super) struct Worker {
     pub(super) member: bool,
     /// Whether it makes no further push.
     pub(super) is_done: bool,
+    /// Whether it has reported that it cannot take part.
+    has_withdrawn: bool,
     /// The answers of the shards, until all of them know this incarnation.
     pub(super) pending: Option<Pending>,
+    /// The push at which all shards have settled this incarnation.
+    pub(super) settled_at: Option<Sequence>,
     /// When it was last heard of, once it has been welcomed.
     pub(super) heard: Option<Time>,
     /// The step that it says it is at, and since when.
@@ -66,7 +70,9 @@ impl Worker {
             incarnation: Incarnation(0),
             member: false,
             is_done: false,
+            has_withdrawn: false,
             pending: None,
+            settled_at: None,
             heard: None,
             step: Step(0),
             stepped: now,
@@ -103,6 +109,7 @@ impl Worker {
     pub(super) fn fence(&mut self) {
         self.incarnation = self.incarnation.next();
         self.pending = Some(Pending::default());
+        self.settled_at = None;
     }
 }
 
@@ -129,10 +136,27 @@ impl Coordinator {
         self.workers.iter().filter(|(_, w)| w.is_training()).map(|(&id, _)| id).collect()
     }
 
-    /// With how many workers the training begins: those planned, but for any that have left since they joined.
+    /// The number of workers that training needs to begin: those planned, minus any that are excused.
     pub(super) fn workers_to_begin(&self) -> usize {
-        let left = self.workers.values().filter(|w| w.state == WorkerState::Left).count();
-        (self.plan.cluster.workers as usize).saturating_sub(left).max(1)
+        let excused = self.workers.values().filter(|w| self.is_excused(w)).count();
+        (self.plan.cluster.workers as usize).saturating_sub(excused).max(1)
+    }
+
+    /// Whether training may begin without a worker that has joined and has gone again of its own accord. A worker
+    /// that crashed is still awaited, since it may be restarted.
+    pub(super) fn is_excused(&self, worker: &Worker) -> bool {
+        let is_optional = self.is_elastic() || self.plan.goes_on_without_workers();
+        worker.state == WorkerState::Left || (worker.has_withdrawn && is_optional)
+    }
+
+    /// Handles a worker that has closed its connection because it cannot take part.
+    pub(super) fn withdrew(&mut self, now: Time, session: SessionId, why: &str, out: &mut Vec<Effect>) {
+        let Some(id) = self.worker_at(session) else { return };
+        self.workers.entry(id).and_modify(|worker| worker.has_withdrawn = true);
+        self.gone(now, id, WorkerState::Dead, why, out);
+        if self.phase == Phase::Gathering {
+            self.start_if_ready(now, out);
+        }
     }
 
     pub(super) fn worker_joined(
@@ -274,6 +298,7 @@ impl Coordinator {
         }
         let void = pending.void;
         worker.pending = None;
+        worker.settled_at = Some(next.sequence);
         if !worker.is_active() {
             let what =
                 format!("settled at push {}; {void} of its pushes are void on some shard", next.sequence);
@@ -526,6 +551,10 @@ impl Coordinator {
         }
         self.finish_if_all_gone(out);
         if self.phase == Phase::Training {
+            if self.checkpoints.is_last() {
+                // The last checkpoint would wait for a push of this worker that only some shards have.
+                self.settle_the_lost(out);
+            }
             self.close_if_due(now, out);
         }
     }

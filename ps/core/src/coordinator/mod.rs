@@ -295,6 +295,7 @@ impl Coordinator {
             Event::Exited { session, worker, process, how } => {
                 self.exited(now, session, worker, process, &how, out)
             }
+            Event::Withdrew { session, why } => self.withdrew(now, session, &why, out),
             Event::Lost { session, why, silent } => self.lost(now, session, &why, silent, out),
             Event::Abort { session, reason, kind } => {
                 if session.is_none_or(|s| self.is_current(s)) {
