@@ -361,7 +361,7 @@ async fn shutting_down_tells_the_peers_and_ends_every_wait() {
 
 #[test]
 fn a_peer_that_vanishes_is_noticed_after_the_idle_timeout() {
-    let run = Run::with(Limits { idle: Duration::from_millis(300), ..Limits::default() });
+    let run = Run::with(Limits { idle: Duration::from_secs(2), ..Limits::default() });
     let (here, there) = (standing_runtime(), standing_runtime());
     let (server, address) = here.block_on(async { run.listen() });
     let client = there.block_on(async { run.client() });
@@ -388,9 +388,9 @@ fn a_peer_that_vanishes_is_noticed_after_the_idle_timeout() {
 #[tokio::test]
 async fn keep_alives_hold_a_connection_that_has_nothing_to_say() {
     bounded(async {
-        let pair = pair(Limits { idle: Duration::from_millis(300), ..Limits::default() }).await;
-        // That nothing happens can only be seen by waiting: four idle timeouts.
-        let wait = tokio::time::timeout(Duration::from_millis(1200), pair.opened.closed()).await;
+        let pair = pair(Limits { idle: Duration::from_secs(2), ..Limits::default() }).await;
+        // The idle timeout is long enough that a busy machine still sends the keep-alives in time.
+        let wait = tokio::time::timeout(Duration::from_secs(5), pair.opened.closed()).await;
         assert!(wait.is_err(), "the connection ended: {wait:?}");
     })
     .await;

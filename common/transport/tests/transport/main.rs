@@ -6,7 +6,6 @@ mod frames;
 mod gaps;
 mod handshake;
 mod identity;
-mod pacing;
 mod peer_sockets;
 mod silence;
 mod support;

@@ -3,6 +3,7 @@
 
 mod exchange;
 mod network;
+mod pacing;
 mod scene;
 mod slow;
 

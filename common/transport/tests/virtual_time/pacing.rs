@@ -1,32 +1,54 @@
-//! That an emulated link makes real connections as slow as its rate says, and all of a process's together.
+//! An emulated link makes connections as slow as its rate, and all connections of a process share it.
 
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use rkyv::util::AlignedVec;
+use tokio::time::Instant;
 use windlass_common::plan::LinkRate;
-use windlass_transport::{Connection, FrameReceiver, FrameSender, Limits, Priority};
+use windlass_transport::{Connection, Endpoint, FrameReceiver, FrameSender, Priority};
 
-use crate::support::{LONG, Run, SERVER, bounded, pair};
+use crate::network::{Conditions, Network};
+use crate::scene::{SERVER, address, endpoint, worker};
 
 const RATE: Option<LinkRate> = Some(LinkRate(100_000_000));
 const MB: usize = 1_000_000;
 
-/// Asserts that the work takes the time of 2 MB at 100 Mbit/s, 0.16 s: never less than the burst explains,
-/// and, since a busy machine may add to it, in one of a few attempts not much more.
-async fn assert_time_of_two_megabytes(what: &str, mut work: impl AsyncFnMut()) {
-    let mut times = Vec::new();
-    for _ in 0..5 {
-        let start = Instant::now();
-        work().await;
-        let time = start.elapsed().as_secs_f64();
-        assert!(time >= 0.14, "{what}: {time} s is less than the link takes");
-        if time <= 0.4 {
-            return;
-        }
-        times.push(time);
-    }
-    panic!("{what}: {times:?} s are far more than the link takes");
+/// Runs a test on a network without faults or delay, and fails it after a minute of virtual time.
+async fn on_network(test: impl AsyncFnOnce(Arc<Network>)) {
+    let network =
+        Network::begin(1, Conditions { delay: (Duration::ZERO, Duration::ZERO), ..Conditions::good() });
+    tokio::time::timeout(Duration::from_secs(60), test(network)).await.expect("the test ends in time");
+}
+
+/// A client and a server, with both ends of a connection between them.
+struct Pair {
+    client: Endpoint,
+    server: Endpoint,
+    opened: Connection,
+    accepted: Connection,
+}
+
+async fn pair(network: &Arc<Network>) -> Pair {
+    let (server, client) = (endpoint(network, 1, SERVER), endpoint(network, 1, worker(0)));
+    let (opened, accepted) = connect(&client, &server).await;
+    Pair { client, server, opened, accepted }
+}
+
+async fn connect(client: &Endpoint, server: &Endpoint) -> (Connection, Connection) {
+    tokio::join!(
+        async { client.connect(address(SERVER), SERVER, Duration::from_secs(10)).await.unwrap() },
+        async { server.accept().await.unwrap().finish().await.unwrap() },
+    )
+}
+
+/// Asserts that the work takes the 0.16 s of 2 MB at 100 Mbit/s, apart from bursts and the last piece in flight.
+async fn assert_time_of_two_megabytes(what: &str, work: impl AsyncFnOnce()) {
+    let start = Instant::now();
+    work().await;
+    let time = start.elapsed().as_secs_f64();
+    assert!((0.15..0.18).contains(&time), "{what}: {time} s instead of 0.16 s");
 }
 
 fn payload(bytes: usize) -> Bytes {
@@ -75,10 +97,10 @@ impl Stream {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_is_sent_and_what_is_read_take_the_time_of_the_link() {
-    bounded(async {
-        let pair = pair(Limits::default()).await;
+    on_network(async |network| {
+        let pair = pair(&network).await;
         // A stream that was there before the rate has it, too.
         let mut stream = Stream::open(&pair.opened, &pair.accepted).await;
         pair.client.set_link_rate(RATE);
@@ -114,10 +136,10 @@ async fn what_is_sent_and_what_is_read_take_the_time_of_the_link() {
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn two_links_carry_the_same_bytes_at_once_and_each_both_ways() {
-    bounded(async {
-        let pair = pair(Limits::default()).await;
+    on_network(async |network| {
+        let pair = pair(&network).await;
         pair.client.set_link_rate(RATE);
         pair.server.set_link_rate(RATE);
         let mut stream = Stream::open(&pair.opened, &pair.accepted).await;
@@ -131,18 +153,14 @@ async fn two_links_carry_the_same_bytes_at_once_and_each_both_ways() {
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn all_connections_of_an_endpoint_share_its_link() {
-    bounded(async {
-        let run = Run::new();
-        let (server, address) = run.listen();
-        let clients = [run.client(), run.client()];
+    on_network(async |network| {
+        let server = endpoint(&network, 1, SERVER);
+        let clients = [0, 1].map(|number| endpoint(&network, 1, worker(number)));
         let mut streams = Vec::new();
         for client in &clients {
-            let (accepted, opened) =
-                tokio::join!(async { server.accept().await.unwrap().finish().await.unwrap() }, async {
-                    client.connect(address, SERVER, LONG).await.unwrap()
-                });
+            let (opened, accepted) = connect(client, &server).await;
             streams.push(Stream::open(&opened, &accepted).await);
             // A second stream has no share of its own either.
             streams.push(Stream::open(&opened, &accepted).await);
@@ -162,10 +180,10 @@ async fn all_connections_of_an_endpoint_share_its_link() {
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_header_that_is_given_up_again_and_again_comes_when_the_link_has_carried_it() {
-    bounded(async {
-        let pair = pair(Limits::default()).await;
+    on_network(async |network| {
+        let pair = pair(&network).await;
         let mut stream = Stream::open(&pair.opened, &pair.accepted).await;
         pair.server.set_link_rate(Some(LinkRate(100_000)));
         let (sender, receiver) = (&mut stream.here.0, &mut stream.there.1);
