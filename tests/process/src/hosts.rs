@@ -38,7 +38,7 @@ impl Holder {
         let mut child = command.spawn().expect("util-linux is installed");
         let mut line = String::new();
         let said = BufReader::new(child.stdout.take().expect("it is a pipe")).read_line(&mut line);
-        assert!(said.is_ok() && line == "ready\n", "hosts need root, and iproute2: run scripts/test.sh");
+        assert!(said.is_ok() && line == "ready\n", "creating network namespaces needs root and iproute2");
         Self(child)
     }
 

@@ -35,7 +35,7 @@ fn a_place_that_cannot_be_written_is_refused_at_the_start_and_said_later() {
 
 /// Trains on a disk of 4 MB that gets full, and makes room when the trained model waits for it.
 const FULL: &str = r#"
-    mount -t tmpfs -o size=4m none disk 2>mount || exit 99
+    mount -t tmpfs -o size=4m none disk || exit
     "$@" --run-dir disk/run 2>said &
     until grep -q applied disk/run/events.jsonl 2>grep; do sleep 0.05; done
     head -c 5M /dev/zero >disk/fill 2>head
@@ -45,6 +45,7 @@ const FULL: &str = r#"
 "#;
 
 #[test]
+#[ignore = "needs root to mount a tmpfs"]
 fn a_trained_model_waits_for_room() {
     let folder = tempfile::tempdir().unwrap();
     fs::create_dir(folder.path().join("disk")).unwrap();
@@ -55,11 +56,8 @@ fn a_trained_model_waits_for_room() {
         "--quiet --model softmax --servers 1 --workers 1 --passes 3 --checkpoint-every 1s".split(' '),
     );
     let ended = start("/usr/bin/unshare", &command, folder.path()).end(WITHIN);
-    if ended.code == Some(99) || ended.stderr.contains("unshare failed") {
-        println!("skipped: a_trained_model_waits_for_room needs the right to mount a disk");
-        return;
-    }
-    let said = fs::read_to_string(folder.path().join("said")).unwrap();
+    let said = fs::read_to_string(folder.path().join("said"))
+        .unwrap_or_else(|_| panic!("could not mount a tmpfs, which needs root: {}", ended.stderr));
     assert_eq!(ended.code, Some(0), "{said}{}", ended.stderr);
     for word in
         ["events.jsonl cannot be written: No space left", "the trained model waits until it can be written"]

@@ -105,6 +105,7 @@ fn lost(run: &Path) -> usize {
 }
 
 #[test]
+#[ignore = "needs root and iproute2 to create network namespaces"]
 fn a_scheduler_that_ends_all_processes_costs_the_last_moments_at_most() {
     for (servers, flags) in [
         (2, "--mode async --passes 0.3 --link-rate 100mbit"),
@@ -127,6 +128,7 @@ fn a_scheduler_that_ends_all_processes_costs_the_last_moments_at_most() {
 const SLOW: &str = "--link-rate 20mbit --checkpoint-every 1s";
 
 #[test]
+#[ignore = "needs root and iproute2 to create network namespaces"]
 fn whoever_is_lost_comes_back_or_is_named() {
     // Most of what they do is wait.
     std::thread::scope(|scope| {
@@ -180,6 +182,7 @@ fn a_worker_stays_away() {
 }
 
 #[test]
+#[ignore = "needs root and iproute2 to create network namespaces"]
 fn a_standby_on_the_first_server_is_filled_and_saves_the_run() {
     let flags = "--mode async --passes 0.2 --link-rate 50mbit --replicas 1 --checkpoint-every never";
     let mut cluster = Cluster::start(2, 2, flags);
@@ -191,6 +194,7 @@ fn a_standby_on_the_first_server_is_filled_and_saves_the_run() {
 }
 
 #[test]
+#[ignore = "needs root and iproute2 to create network namespaces"]
 fn a_standby_that_cannot_be_filled_is_named() {
     let mut cluster = Cluster::new(2, 1, "--mode async --passes 100 --link-rate 100mbit --replicas 1");
     let ended = cluster.server(0, 0, "--advertise 0.0.0.0:7171").end(WITHIN);
@@ -206,6 +210,7 @@ fn a_standby_that_cannot_be_filled_is_named() {
 
 /// What looks for server 0 before its name is that of its new host finds it after that.
 #[test]
+#[ignore = "needs root and iproute2 to create network namespaces"]
 fn a_server_is_found_at_the_address_that_its_name_has_now() {
     let cluster = Cluster::new(2, 1, "--mode async --passes 0.2");
     cluster.hosts.rename(0, 2);

@@ -112,14 +112,17 @@ fn memory_without_faults_conforms() {
     conforms(&store);
 }
 
-/// Against the service at the location in WINDLASS_TEST_S3, which `scripts/test-s3.sh` starts.
+/// The bucket of the S3 service that `scripts/test-s3.sh` starts.
+#[cfg(feature = "object-store")]
+fn s3_location() -> String {
+    std::env::var("WINDLASS_TEST_S3").expect("WINDLASS_TEST_S3 is not set; run scripts/test-s3.sh")
+}
+
 #[cfg(feature = "object-store")]
 #[test]
+#[ignore = "needs an S3 service: run scripts/test-s3.sh"]
 fn an_object_store_conforms() {
-    let Ok(location) = std::env::var("WINDLASS_TEST_S3") else {
-        eprintln!("WINDLASS_TEST_S3 is not set: nothing was tested; see scripts/test-s3.sh");
-        return;
-    };
+    let location = s3_location();
     conforms(&open(&location).unwrap());
     conforms(&open(&format!("{location}/deep/prefix/")).unwrap());
     // A prefix is a folder, not the beginning of a name.
@@ -133,8 +136,9 @@ fn an_object_store_conforms() {
 /// From threads that belong to a runtime, too, and dropped there.
 #[cfg(feature = "object-store")]
 #[test]
+#[ignore = "needs an S3 service: run scripts/test-s3.sh"]
 fn an_object_store_may_be_used_within_a_runtime() {
-    let Ok(location) = std::env::var("WINDLASS_TEST_S3") else { return };
+    let location = s3_location();
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(async {
         let store = open(&format!("{location}/runtime")).unwrap();
@@ -146,8 +150,9 @@ fn an_object_store_may_be_used_within_a_runtime() {
 
 #[cfg(feature = "object-store")]
 #[test]
+#[ignore = "needs an S3 service: run scripts/test-s3.sh"]
 fn a_bucket_that_is_not_there_is_named() {
-    let Ok(location) = std::env::var("WINDLASS_TEST_S3") else { return };
+    let location = s3_location();
     let (scheme, _) = location.split_once("://").unwrap();
     let store = open(&format!("{scheme}://gone-with-the-wind/x")).unwrap();
     let text = |result: Result<(), StoreError>| match result.unwrap_err() {
