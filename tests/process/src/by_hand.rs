@@ -1,6 +1,6 @@
 //! Starts the programs of a run one by one, behind relays if asked to, and restarts workers.
 
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::relay::{Counts, Faults, Relay};
-use crate::{Ended, LOOK, Running, count_of_pushes, log, mnist, pause, start, text};
+use crate::{Ended, LOOK, Running, count_of_pushes, log, mnist, pause, reserve_address, start, text};
 
 /// Nothing that is done here takes this long.
 const WITHIN: Duration = Duration::from_secs(240);
@@ -69,12 +69,7 @@ impl ByHand {
             "plan {flags} --servers {servers} --workers {workers} --data {} --name run --out plan.toml",
             text(&data)
         ));
-        // These ports are free now, and a test machine has enough for them to stay so.
-        let free: Vec<UdpSocket> = (0..servers)
-            .map(|_| UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port is free"))
-            .collect();
-        let addresses: Vec<SocketAddr> =
-            free.iter().map(|socket| socket.local_addr().expect("it is bound")).collect();
+        let addresses: Vec<SocketAddr> = (0..servers).map(|_| reserve_address()).collect();
         let relays: Vec<Relay> = match faults {
             Some((faults, seed)) => (0..)
                 .zip(&addresses)
@@ -85,7 +80,6 @@ impl ByHand {
                 .collect(),
             None => Vec::new(),
         };
-        drop(free);
         let reached = |server: usize| relays.get(server).map_or(addresses[server], Relay::address);
         let (leader, coordinator) = (addresses[0].to_string(), reached(0));
         let servers = (0..servers as usize).map(|server| {

@@ -46,7 +46,7 @@ pub fn kill_all(mut running: Running, roles: &[&str]) {
 /// Waits until a process has ended.
 ///
 /// # Panics
-/// If it has not within 20 s.
+/// If it has not within 60 s.
 pub fn gone(process: u32) {
     until(&format!("process {process} is gone"), || {
         let status = fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();

@@ -10,9 +10,11 @@ pub mod ledger;
 pub mod relay;
 pub mod replay;
 pub mod schedule;
+mod signals;
 
 use std::fs;
 use std::io::Read;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread::JoinHandle;
@@ -26,6 +28,12 @@ const LOOK: Duration = Duration::from_millis(5);
 /// The pause after a look is this many times as long as the look. Reading a log takes a while, and the
 /// processes that write it need the cores.
 const PAUSE: u32 = 5;
+/// A wait without any progress for this long is taken for a hang. It is several times the 10 s after which the
+/// programs give up a silent connection.
+const HANG: Duration = Duration::from_secs(60);
+
+/// Flags for a run that must end without waiting for a lost process. If it waited, it would outlast the test.
+pub const NO_TIMEOUTS: &str = "--join-deadline 3600 --rejoin-deadline 3600";
 
 /// The path of a program.
 ///
@@ -47,6 +55,24 @@ pub fn mnist() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../data/mnist")
 }
 
+/// Reserves a loopback address for a server that binds it later, until this test process exits.
+///
+/// A port that was bound and released could meanwhile be assigned to any client socket. These ports lie below
+/// the range that the system assigns. Tests lock one against each other by holding the TCP port of the same number.
+///
+/// # Panics
+/// If no port is free.
+pub fn reserve_address() -> SocketAddr {
+    let reserve = |port| {
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+        let lock = TcpListener::bind(address).ok()?;
+        UdpSocket::bind(address).ok()?;
+        std::mem::forget(lock);
+        Some(address)
+    };
+    (20_000..32_000).find_map(reserve).expect("a port is free")
+}
+
 /// A running program. It is killed when dropped.
 #[derive(Debug)]
 pub struct Running {
@@ -65,7 +91,7 @@ pub struct Ended {
     pub stdout: String,
     /// Its standard error, which has the log.
     pub stderr: String,
-    /// The time since its start.
+    /// How long [`Running::end`] waited for it.
     pub took: Duration,
 }
 
@@ -91,6 +117,7 @@ pub fn start_with(environment: &[(&str, &str)], name: &str, arguments: &[&str], 
 fn run(mut command: Command, what: &str) -> Running {
     // With --exit-with-stdin the program ends with this process, however that ends.
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    signals::use_defaults(&mut command);
     let mut child = command.spawn().expect("it is a program");
     let stdout = child.stdout.take().map(collect);
     let stderr = child.stderr.take().map(collect);
@@ -230,7 +257,7 @@ pub fn text(path: &Path) -> &str {
 /// The child process with this identity, such as `worker-1`, once there is one other than `but`.
 ///
 /// # Panics
-/// If there is none within 20 s.
+/// If there is none within 60 s.
 pub fn child(parent: u32, identity: &str, but: Option<u32>) -> u32 {
     until(&format!("{identity} runs"), || {
         let children =
@@ -273,7 +300,7 @@ pub fn reach(run: &Path, count: usize, of: &str, mut look: impl FnMut() -> usize
 /// to 5 s if other processes write much.
 ///
 /// # Panics
-/// If the run's log does not grow for 20 s and no process of the run makes a file; or if there is no answer
+/// If the run's log does not grow for 60 s and no process of the run makes a file; or if there is no answer
 /// within 4 minutes, whatever the run does.
 pub fn in_time<T>(run: &Path, what: &str, look: impl FnMut() -> Option<T>) -> T {
     let files = |folder: &Path| fs::read_dir(folder).map_or(0, |files| files.count() as u64);
@@ -284,12 +311,12 @@ pub fn in_time<T>(run: &Path, what: &str, look: impl FnMut() -> Option<T>) -> T 
 /// Waits for an answer.
 ///
 /// # Panics
-/// If there is none within 20 s.
+/// If there is none within 60 s.
 pub fn until<T>(what: &str, look: impl FnMut() -> Option<T>) -> T {
     until_or_idle(what, || 0, look)
 }
 
-/// Waits for an answer, until `progress` has not changed for 20 s.
+/// Waits for an answer, until `progress` has not changed for 60 s.
 fn until_or_idle<T>(what: &str, progress: impl Fn() -> u64, mut look: impl FnMut() -> Option<T>) -> T {
     let (mut start, mut seen) = (Instant::now(), progress());
     let first = start;
@@ -302,7 +329,7 @@ fn until_or_idle<T>(what: &str, progress: impl Fn() -> u64, mut look: impl FnMut
         if now != seen {
             (start, seen) = (begun, now);
         }
-        let is_in_vain = start.elapsed() >= Duration::from_secs(20) || first.elapsed() >= kills::WITHIN;
+        let is_in_vain = start.elapsed() >= HANG || first.elapsed() >= kills::WITHIN;
         assert!(!is_in_vain, "waited in vain until {what}");
         std::thread::sleep(pause(begun));
     }

@@ -1,9 +1,8 @@
 //! The programs started by hand, in any order, with the fewest flags.
 
-use std::net::UdpSocket;
 use std::time::Duration;
 
-use windlass_process_tests::{Running, mnist, model, start, start_with, summary, text};
+use windlass_process_tests::{Running, mnist, model, reserve_address, start, start_with, summary, text};
 
 #[test]
 fn workers_first_then_servers_gives_the_same_bits_as_the_launcher() {
@@ -19,10 +18,7 @@ fn workers_first_then_servers_gives_the_same_bits_as_the_launcher() {
     };
     windlass("identities --out ids --servers 2 --workers 2").end(within).well();
     windlass(&format!("plan {flags} --name by-hand --out plan.toml")).end(within).well();
-    // A port that is free now; the test machine's ports are not in short supply.
-    let free = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let coordinator = free.local_addr().unwrap().to_string();
-    drop(free);
+    let coordinator = reserve_address().to_string();
     // Workers have their identity in the environment, and all servers the same command but for where they listen.
     let worker = |n: usize| -> Running {
         let identity = std::fs::read_to_string(path.join(format!("ids/worker-{n}.pem"))).unwrap();

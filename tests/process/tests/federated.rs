@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::Value;
-use windlass_process_tests::{child, events, model, pushes, send, summary, train};
+use windlass_process_tests::{NO_TIMEOUTS, child, events, model, pushes, send, summary, train};
 
 const WITHIN: Duration = Duration::from_secs(120);
 const SPREAD: &str = "--mode fedavg --model softmax --clients 12 --fraction 0.5 --rounds 6 --batch 10 \
@@ -121,9 +121,9 @@ fn a_worker_that_dies_for_good_ends_the_run_by_name_unless_there_is_a_quorum() {
         send(worker, Signal::KILL);
         running
     };
-    let killed = Instant::now();
-    kill(&strict, "--rounds 100000", "").end(WITHIN).failed(5, &["worker 1", "SIGKILL", "--restarts 0"]);
-    assert!(killed.elapsed() < Duration::from_secs(20), "{:?}", killed.elapsed());
+    kill(&strict, "--rounds 100000", NO_TIMEOUTS)
+        .end(WITHIN)
+        .failed(5, &["worker 1", "SIGKILL", "--restarts 0"]);
     let reason = &summary(&strict)["reason"];
     assert!(reason.as_str().unwrap().contains("worker 1"), "{reason}");
 

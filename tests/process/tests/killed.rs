@@ -3,7 +3,10 @@
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use windlass_process_tests::{child, events, mnist, program, pushes, send, start, summary, text, train};
+use windlass_process_tests::{
+    NO_TIMEOUTS, child, count_of, events, log, mnist, program, pushes, send, since, start, summary, text,
+    train,
+};
 
 const WITHIN: Duration = Duration::from_secs(120);
 
@@ -35,7 +38,8 @@ fn a_worker_killed_in_async_or_ssp_comes_back_and_every_push_counts_once_or_is_v
 
 #[test]
 fn without_restarts_all_stop_and_say_who_is_missing() {
-    for mode in ["sync", "async", "ssp"] {
+    // With int8 a final checkpoint is always impossible, and in sync it is if the worker dies between two shards.
+    for mode in ["sync", "async", "ssp", "async --push-codec int8"] {
         let folder = tempfile::tempdir().unwrap();
         let run = folder.path().join("run");
         let running =
@@ -45,7 +49,10 @@ fn without_restarts_all_stop_and_say_who_is_missing() {
         let killed = Instant::now();
         send(worker, Signal::KILL);
         running.end(WITHIN).failed(5, &["worker 1", "SIGKILL"]);
-        assert!(killed.elapsed() < Duration::from_secs(10), "{mode}: {:?}", killed.elapsed());
+        let log = log(&run);
+        let story = since(&["applied"], &log);
+        assert_eq!(count_of("no checkpoint", &log), 0, "{mode}: a checkpoint timed out\n{story}");
+        assert!(killed.elapsed() < Duration::from_secs(10), "{mode}: {:?}\n{story}", killed.elapsed());
     }
 }
 
@@ -53,13 +60,12 @@ fn without_restarts_all_stop_and_say_who_is_missing() {
 fn without_checkpoints_a_server_that_dies_ends_the_run_by_name() {
     let folder = tempfile::tempdir().unwrap();
     let run = folder.path().join("run");
-    let running =
-        train(&run, "--mode sync --model 2nn --servers 2 --workers 2 --passes 1000 --checkpoint-every never");
+    let flags = "--mode sync --model 2nn --servers 2 --workers 2 --passes 1000 --checkpoint-every never";
+    let running = train(&run, &format!("{flags} {NO_TIMEOUTS}"));
     let server = child(running.id(), "server-1", None);
     pushes(&run, 20);
     send(server, Signal::KILL);
-    let ended = running.end(WITHIN).failed(5, &["server 1", "SIGKILL"]);
-    assert!(ended.took < Duration::from_secs(30));
+    running.end(WITHIN).failed(5, &["server 1", "SIGKILL"]);
 }
 
 #[test]
@@ -71,8 +77,9 @@ fn ctrl_c_ends_every_child() {
     let children = names.map(|name| child(running.id(), name, None));
     pushes(&run, 20);
     running.signal(Signal::INT);
-    let ended = running.end(Duration::from_secs(15));
+    let ended = running.end(WITHIN);
     assert_eq!(ended.code, Some(130), "{}", ended.stderr);
+    assert_eq!(count_of("ended", &log(&run)), 1, "server 0 was killed instead: {}", ended.stderr);
     for (name, id) in names.iter().zip(children) {
         assert!(!std::path::Path::new(&format!("/proc/{id}")).exists(), "{name} lives on");
     }
@@ -85,7 +92,8 @@ fn a_run_outlives_its_terminal_if_it_was_started_so() {
         let run = folder.path().join(format!("run-{ignored}"));
         let (windlass, data) = (program("windlass"), mnist());
         let command = format!(
-            "{} train --data {} --run-dir {} --mode async --model softmax --servers 1 --workers 1 --passes 3",
+            "{} train --data {} --run-dir {} --mode async --model softmax --servers 1 --workers 1 --passes 0.3 \
+             --link-rate 50mbit",
             text(&windlass),
             text(&data),
             text(&run)

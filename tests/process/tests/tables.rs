@@ -3,12 +3,11 @@
 #![allow(clippy::unwrap_used, reason = "what fails in a helper fails the test")]
 
 use std::fs;
-use std::net::UdpSocket;
 use std::path::Path;
 use std::time::Duration;
 
 use serde_json::Value;
-use windlass_process_tests::{Ended, Running, model, start, summary};
+use windlass_process_tests::{Ended, NO_TIMEOUTS, Running, model, reserve_address, start, summary};
 
 const WITHIN: Duration = Duration::from_secs(60);
 const COLUMNS: [&str; 4] = ["year", "width", "weight", "label"];
@@ -98,8 +97,13 @@ fn a_table_is_learned_as_it_is_and_new_rows_are_matched_by_name() {
     assert!(String::from_utf8_lossy(&bytes).contains(names));
 }
 
-/// Trains with owners who have these folders. Returns how their workers ended, and that of the server.
-fn owners(path: &Path, run: &str, flags: &str, data: &[&str]) -> (Vec<Ended>, Ended) {
+/// Starts the server of a run whose owners have these directories. The closure starts an owner's worker.
+fn serve<'a>(
+    path: &'a Path,
+    run: &'a str,
+    flags: &str,
+    data: &'a [&'a str],
+) -> (Running, impl Fn(usize) -> Running + use<'a>) {
     let count = data.len();
     windlass(path, &format!("identities --out {run}-ids --servers 1 --workers {count}")).well();
     let federated = "--mode fedavg --partition own --fraction 1 --rounds 30 --model mlp:3-8-3 --servers 1";
@@ -107,21 +111,25 @@ fn owners(path: &Path, run: &str, flags: &str, data: &[&str]) -> (Vec<Ended>, En
     let plan =
         format!("plan {federated} --workers {count} --data {first} --name {run} --out {run}.toml {flags}");
     windlass(path, &plan).well();
-    // A port that is free now; the test machine's ports are not in short supply.
-    let free = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let coordinator = free.local_addr().unwrap().to_string();
-    drop(free);
-    let begin = |program: &str, arguments: String| -> Running {
+    let coordinator = reserve_address().to_string();
+    let begin = move |program: &str, arguments: String| -> Running {
         start(program, &arguments.split_whitespace().collect::<Vec<_>>(), path)
     };
     let server =
         format!("--identity {run}-ids/server-0.pem --plan {run}.toml --listen {coordinator} --run-dir {run}");
     let server = begin("windlass-ps", server);
-    let worker = |(number, data): (usize, &&str)| {
+    let worker = move |number: usize| {
+        let data = data[number];
         let identity = format!("--identity {run}-ids/worker-{number}.pem");
         begin("windlass-worker", format!("{identity} --coordinator {coordinator} --data {data}"))
     };
-    let workers: Vec<Running> = data.iter().enumerate().map(worker).collect();
+    (server, worker)
+}
+
+/// Trains with owners that have these directories. Returns how their workers and the server exited.
+fn owners(path: &Path, run: &str, flags: &str, data: &[&str]) -> (Vec<Ended>, Ended) {
+    let (server, worker) = serve(path, run, flags, data);
+    let workers: Vec<Running> = (0..data.len()).map(worker).collect();
     let ended = workers.into_iter().map(|worker| worker.end(WITHIN)).collect();
     (ended, server.end(WITHIN))
 }
@@ -168,6 +176,24 @@ fn an_owner_with_unknown_classes_is_refused_by_name() {
     workers.pop().unwrap().well();
     server.well();
     assert!(accuracy(path, "quorum", "a").0 > 0.9);
+}
+
+/// Without scaling, the workers need not be there at the same time, so the order of events is fixed.
+#[test]
+fn a_run_with_a_quorum_begins_without_an_owner_that_was_rejected_before_the_others_joined() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path();
+    let all = rows(160, 0);
+    let mut other = all[80..].to_vec();
+    other[0][3] = "elm".into();
+    folder_of(&path.join("a"), &[0, 1, 2, 3], &all[..80]);
+    folder_of(&path.join("b"), &[0, 1, 2, 3], &other);
+    let flags = format!("--quorum 1 --scale none --local-rate 1e-9 {NO_TIMEOUTS}");
+    let (server, worker) = serve(path, "run", &flags, &["a", "b"]);
+    worker(1).end(WITHIN).failed(3, &["elm"]);
+    worker(0).end(WITHIN).well();
+    server.end(WITHIN).well();
+    assert_eq!(summary(&path.join("run"))["rounds"], 30);
 }
 
 /// What the plan of a run in TOML has for the scale of its columns.
