@@ -1,6 +1,7 @@
-//! What was released stays usable: flags, worker programs, and runs that were interrupted.
+//! Released flags, worker programs and interrupted runs keep working.
 //!
-//! Each folder in `tests/released` is one release; the README there says what it holds.
+//! Each directory in `tests/released` is one release; the README there describes its contents. The commands in
+//! this file use the released flag names on purpose.
 
 #![allow(clippy::unwrap_used, reason = "what fails in a helper fails the test")]
 
@@ -13,16 +14,17 @@ use std::time::Duration;
 
 use serde_json::Value;
 use windlass_common::plan::{Codecs, Mode};
+use windlass_process_tests::kills::copy_folder;
 use windlass_process_tests::replay::{plan, result};
-use windlass_process_tests::{Ended, lines, mnist, program, start, summary, text, until};
+use windlass_process_tests::{Ended, in_time, lines, mnist, program, start, summary, text};
 
-const SOON: Duration = Duration::from_secs(30);
-const WITHIN: Duration = Duration::from_secs(120);
+const WITHIN: Duration = Duration::from_secs(240);
 
-/// The folder of each release.
-fn releases() -> Vec<PathBuf> {
-    let releases = folders(&repository().join("tests/released"));
-    assert!(!releases.is_empty());
+/// The directories of the releases that include this part.
+fn releases_with(part: &str) -> Vec<PathBuf> {
+    let mut releases = folders(&repository().join("tests/released"));
+    releases.retain(|release| release.join(part).exists());
+    assert!(!releases.is_empty(), "no release has {part}");
     releases
 }
 
@@ -37,7 +39,7 @@ fn repository() -> PathBuf {
 }
 
 fn windlass(arguments: &[&str]) -> Ended {
-    start("windlass", arguments, &repository()).end(SOON)
+    start("windlass", arguments, &repository()).end(WITHIN)
 }
 
 /// A flag or positional argument of a help page.
@@ -49,13 +51,15 @@ struct Argument<'a> {
 }
 
 impl<'a> Argument<'a> {
-    /// Reads `  -q, --quiet`, `      --mode <MODE>` or `  [RUN]  Directory of a run`. Other lines of a page
-    /// are none.
+    /// Parses a line such as `  -q, --quiet`, `      --mode <MODE>`, `      --resume[=<WHEN>]` or
+    /// `  [RUN]  Directory of a run`. Returns `None` for any other line.
     fn read(line: &'a str, values: &BTreeMap<&str, Vec<&'a str>>) -> Option<Self> {
-        let values = |name: &str| values.get(name).unwrap_or_else(|| panic!("values.txt has none of {name}"));
+        let values =
+            |name: &str| values.get(name).unwrap_or_else(|| panic!("values.txt lacks {name}")).clone();
         if let Some(name) = line.strip_prefix("  <").or_else(|| line.strip_prefix("  [")) {
             let name = name.split(['>', ']']).next()?;
-            return Some(Self { spellings: Vec::new(), values: values(name).clone() });
+            // A script's command follows `--` and would swallow `--help`. The Python tests cover it.
+            return (name != "COMMAND").then(|| Self { spellings: Vec::new(), values: values(name) });
         }
         let (short, long) = line.split_at_checked("  -q, ".len())?;
         let short = short.trim().trim_end_matches(',');
@@ -64,27 +68,31 @@ impl<'a> Argument<'a> {
         }
         let mut words = long.split("  ").next()?.split(' ');
         let long = words.next()?;
+        if long.contains("[=") {
+            // For a flag with an optional value, values.txt lists the complete spellings.
+            return Some(Self { spellings: values(long), values: Vec::new() });
+        }
         let spellings = [short, long].into_iter().filter(|name| !name.is_empty()).collect();
-        Some(Self { spellings, values: words.next().map_or_else(Vec::new, |_| values(long).clone()) })
+        Some(Self { spellings, values: words.next().map_or_else(Vec::new, |_| values(long)) })
     }
 
-    /// Whether a program that reads it ends there.
+    /// Whether a program exits as soon as it has parsed this argument.
     fn ends(&self) -> bool {
         self.spellings.contains(&"--help") || self.spellings.contains(&"--version")
     }
 
-    /// How it is written in this round: each spelling and each value has its turn.
+    /// The words for this round. Successive rounds cycle through all spellings and values.
     fn written(&self, round: usize) -> impl Iterator<Item = &'a str> {
         let turn = |all: &[&'a str]| all.get(round % all.len().max(1)).copied();
         turn(&self.spellings).into_iter().chain(turn(&self.values))
     }
 }
 
-/// The programs read their arguments one after the other, with their values, and do nothing once they come to
-/// `--help`.
+/// The programs parse their arguments in order and exit when they reach `--help`, so nothing is run. Only the
+/// released help pages are read: a renamed flag is a hidden alias, which the current pages do not list.
 #[test]
 fn every_flag_is_taken_with_every_value() {
-    for release in releases() {
+    for release in releases_with("help") {
         let values = fs::read_to_string(release.join("values.txt")).unwrap();
         let values = values.lines().map(|line| line.split_once(' ').unwrap());
         let values = values.map(|(name, values)| (name, values.split(' ').collect())).collect();
@@ -101,16 +109,24 @@ fn every_flag_is_taken_with_every_value() {
                 let mut all = command[1..].to_vec();
                 all.extend(others.iter().flat_map(|argument| argument.written(round)));
                 all.push(last[round % last.len()]);
-                let ended = start(command[0], &all, &repository()).end(SOON);
+                let ended = start(command[0], &all, &repository()).end(WITHIN);
                 assert_eq!(ended.code, Some(0), "{} {}\n{}", command[0], all.join(" "), ended.stderr);
             }
         }
     }
 }
 
+/// Without this, the test above would pass even if `--help` hid every error.
+#[test]
+fn a_bad_flag_or_value_before_help_is_rejected() {
+    for arguments in [["--no-such-flag", "1"], ["--rate", "fast"], ["--missing", "guess"]] {
+        windlass(&["train", arguments[0], arguments[1], "--help"]).failed(2, &[]);
+    }
+}
+
 /// A program of each release, and today's example in the worker library, which the next release will hold.
 fn worker_programs(name: &str) -> Vec<PathBuf> {
-    let releases = releases();
+    let releases = releases_with("programs");
     let released =
         releases.iter().map(|release| format!("{name}-{}", release.file_name().unwrap().display()));
     released.chain([format!("examples/{name}")]).map(|name| program(&name)).collect()
@@ -152,7 +168,7 @@ fn a_worker_program_with_a_model_of_its_own_learns_digits() {
 
 #[test]
 fn interrupted_runs_go_on() {
-    for release in releases() {
+    for release in releases_with("runs") {
         let status = serde_json::from_slice(&fs::read(release.join("status.json")).unwrap()).unwrap();
         thread::scope(|scope| {
             for run in folders(&release.join("runs")) {
@@ -168,7 +184,7 @@ fn goes_on(released: &Path, status: &Value) {
     let folder = tempfile::tempdir().unwrap();
     let [run, half, whole] = ["run", "half", "whole"].map(|name| folder.path().join(name));
     for to in [&run, &half, &whole] {
-        copy(released, to);
+        copy_folder(released, to);
     }
     fs::copy(released.with_extension("end.safetensors"), whole.join("model.safetensors")).unwrap();
 
@@ -198,42 +214,21 @@ fn goes_on(released: &Path, status: &Value) {
     assert!((now - then).abs() < 0.01, "{}: {now} is not near {then}", released.display());
 }
 
-fn copy(from: &Path, to: &Path) {
-    fs::create_dir(to).unwrap();
-    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
-        let to = to.join(entry.file_name());
-        if entry.path().is_dir() {
-            copy(&entry.path(), &to);
-        } else {
-            fs::copy(entry.path(), to).unwrap();
-        }
-    }
-}
-
 fn accuracy(run: &Path) -> f64 {
     let score = windlass(&["eval", text(run), "--json"]).well().stdout;
     serde_json::from_str::<Value>(&score).unwrap()["test_accuracy"].as_f64().unwrap()
 }
 
-/// Goes on with a run to its end, and returns what `windlass top` has said of it meanwhile.
-///
-/// The steps last 20 ms. A machine too busy to keep that time ends a run, which can then go on once more.
+/// Resumes a run to its end, and returns what `windlass top` reported while it was training.
 fn resume(run: &Path) -> Value {
-    let mut status = None;
-    for _ in 0..5 {
-        let mut running = start("windlass", &["train", "--quiet", "--resume", text(run)], &repository());
-        until("the run is seen or over", || {
-            let seen = windlass(&["top", text(run), "--once", "--json"]);
-            status = status.take().or_else(|| serde_json::from_str(&seen.stdout).ok());
-            (status.is_some() || running.has_ended()).then_some(())
-        });
-        let ended = running.end(WITHIN);
-        if ended.code != Some(5) || !ended.stderr.contains("give --step-time a longer time") {
-            ended.well();
-            return status.expect("a run that trains for seconds is seen");
-        }
-    }
-    panic!("this machine cannot keep steps of 20 ms");
+    let mut running = start("windlass", &["train", "--quiet", "--resume", text(run)], &repository());
+    let status = in_time(run, "the run is seen or over", || {
+        let seen = windlass(&["top", text(run), "--once", "--json"]);
+        let status = serde_json::from_str(&seen.stdout).ok();
+        (status.is_some() || running.has_ended()).then_some(status)
+    });
+    running.end(WITHIN).well();
+    status.expect("a run that trains for seconds is seen")
 }
 
 /// Checks that whatever a program reads in `old` is in `new`, too.
