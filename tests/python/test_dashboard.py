@@ -4,6 +4,7 @@ import csv
 import importlib.util
 import json
 import os
+import re
 import shutil
 import signal
 import sys
@@ -256,9 +257,10 @@ def test_late_and_lost_clients_match_the_summary(dashboard):
 
 def test_a_script_that_reports_only_a_loss_shows_no_accuracy_or_learning_rate(dashboard):
     dashboard.start_run("script", "--workers 2", *dashboard.write(LOSS_ONLY_SCRIPT)).finish()
-    html = dashboard.get("runs/script").decode().split("<body>")[1].lower()
-    assert "test loss" in html and "custom model" in html
-    assert [word for word in ("accuracy", "perplexity", "learning rate", "nan") if word in html] == []
+    body = dashboard.get("runs/script").decode().split("<body>")[1]
+    text = re.sub("<[^>]*>", " ", body).lower()
+    assert "test loss" in text and "custom model" in text
+    assert [word for word in ("accuracy", "perplexity", "learning rate", "nan") if word in text] == []
     assert 'windlass_test_accuracy_ratio{run="script"}' not in dashboard.get("metrics").decode()
 
 
