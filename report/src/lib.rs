@@ -100,7 +100,7 @@ mod tests {
             for text in rendered(&comparison) {
                 assert!(text.contains("best loss"), "{text}");
                 for word in
-                    ["ccuracy", "acc.", "erplexity", "NaN", "epoch", "1 training example", "lr", "reached"]
+                    ["ccuracy", " acc", "erplexity", "NaN", "epoch", "1 training example", "lr", "reached"]
                 {
                     assert!(!text.contains(word), "{word}: {text}");
                 }

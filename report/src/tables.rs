@@ -40,7 +40,7 @@ fn at_target(comparison: &Comparison, all: &[Series]) -> Option<Table> {
         Column::right("time", 0),
         Column::right("steps", 2),
         Column::right("pushes", 5),
-        Column::right("gradient evals.", 1),
+        Column::right("gradient evals", 1),
         Column::right("traffic", 0),
         Column::right("upload", 6),
         Column::right("download", 6),
@@ -89,7 +89,7 @@ fn at_end(measure: Measure, all: &[Series]) -> Option<Table> {
         Column::right(if is_loss { "loss" } else { "accuracy" }, 0),
         Column::right(if is_loss { "best loss" } else { "best accuracy" }, 4),
         Column::right("time", 0),
-        Column::right("gradient evals.", 3),
+        Column::right("gradient evals", 3),
         Column::right("traffic", 1),
         Column::right("staleness", 1),
         Column::right("staleness p95", 5),
@@ -197,8 +197,8 @@ fn lost(all: &[Series]) -> Option<Table> {
             Column::right("late", 2),
             Column::right("dropped", 2),
             Column::right("never aggregated", 3),
-            Column::right("acc. worst 10%", 0),
-            Column::right("acc. others", 0),
+            Column::right("worst 10% acc", 0),
+            Column::right("others acc", 0),
         ]);
     }
     let has_losses = |one: &Series| {

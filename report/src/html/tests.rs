@@ -108,7 +108,8 @@ fn a_page_without_any_result_can_be_drawn() {
     comparison.target = None;
     let page = html(&comparison);
     check(&page);
-    assert_eq!(page.matches("no server came up").count(), 2);
+    // Each mode is named in the findings and in the table of incomplete runs.
+    assert_eq!(page.matches("no server came up").count(), 4);
     assert_eq!(page.matches("<figure>").count(), 0);
 }
 
