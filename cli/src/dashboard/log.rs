@@ -12,6 +12,8 @@ use super::files::{JsonFile, Tail};
 use super::rounds::Rounds;
 use crate::run_dir::{EVALUATIONS_FILE, EVENTS_FILE, SUMMARY_FILE};
 
+/// The serialized tag of [`Event::Applied`].
+const APPLIED_TAG: &str = r#""event":"applied""#;
 /// Only this many recent markers are retained.
 const MARKS_MAX: usize = 100;
 /// If a log has no `progress` events, its pushes are averaged into points at least this many seconds apart.
@@ -39,7 +41,11 @@ impl RunLog {
     /// Reads the new lines and returns everything read so far. Lines that cannot be parsed are skipped.
     pub(super) fn read(&mut self, plan: &Plan) -> (&History, &[Evaluation]) {
         self.events.follow(|history, line| {
-            if let Ok(line) = serde_json::from_str(line) {
+            // Nearly all lines are applied pushes. Skipping them unparsed reads a long log 30 times faster.
+            let needs_pushes = history.progress.is_none() || plan.mode.local().is_some();
+            if (needs_pushes || !line.contains(APPLIED_TAG))
+                && let Ok(line) = serde_json::from_str(line)
+            {
                 history.add(&line, &plan.mode);
             }
         });
@@ -254,6 +260,14 @@ mod tests {
         };
         let history = history([(1, push(0, 9.0)), (1, push(0, 3.0)), (2, push(1, 7.0)), (2, push(0, 1.0))]);
         assert_eq!(Vec::from_iter(history.curve.iter().map(|point| point.loss)), [Some(9.0), Some(2.0)]);
+    }
+
+    #[test]
+    fn the_tag_matches_applied_pushes_and_no_quoted_text() {
+        let has_tag =
+            |event| serde_json::to_string(&EventLine { at_us: 0, event }).unwrap().contains(APPLIED_TAG);
+        assert!(has_tag(Event::Applied(PushRecord::default())));
+        assert!(!has_tag(Event::Ended { reason: APPLIED_TAG.into() }));
     }
 
     #[test]
