@@ -51,5 +51,5 @@ pub enum FailureKind {
 }
 
 /// The text for `--help`: every code with its meaning.
-pub const HELP: &str = "Exit codes: 0 done; 2 wrong flag; 3 a file is missing, damaged or does not fit; 4 an address cannot \
-be bound or reached; 5 the run could not go on; 6 this machine failed (disk, process); 130 interrupted.";
+pub const HELP: &str = "Exit codes: 0 success; 2 invalid arguments; 3 missing, corrupt or mismatched file; 4 cannot bind or \
+     reach an address; 5 the run failed; 6 system error (disk, process); 130 interrupted.";

@@ -75,19 +75,20 @@ impl Variable {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum LayoutError {
-    #[error("the model has {found} variables; 1 to {VARIABLES_MAX} are possible")]
+    #[error("the model has {found} variables, but must have 1 to {VARIABLES_MAX}")]
     Count { found: usize },
-    #[error("variable {index} has a name of {bytes} bytes; 1 to {NAME_BYTES_MAX} are possible")]
+    #[error("the name of variable {index} has {bytes} bytes, but must have 1 to {NAME_BYTES_MAX}")]
     Name { index: usize, bytes: usize },
-    #[error("two variables are named {name}; each needs a name of its own")]
+    #[error("two variables are named {name}; hint: give each variable a unique name")]
     Duplicate { name: String },
     #[error(
-        "variable {name} has shape {shape:?}; it may have up to {DIMENSIONS_MAX} dimensions, none of them 0"
+        "variable {name} has shape {shape:?}, but a shape must have at most {DIMENSIONS_MAX} dimensions, \
+         none of size 0"
     )]
     Shape { name: String, shape: Vec<u64> },
-    #[error("the model has more than {VALUES_MAX} values, counted up to variable {name}")]
+    #[error("the model exceeds the limit of {VALUES_MAX} parameters at variable {name}")]
     TooLarge { name: String },
-    #[error("variable {name} has fan_in 0; He-normal initial values need at least 1")]
+    #[error("variable {name} has fan_in 0, but He-normal initialization requires at least 1")]
     FanIn { name: String },
 }
 
@@ -197,7 +198,7 @@ mod tests {
         assert!(error(vec![]).contains("0 variables"));
         assert!(error(vec![dense("w", &[2]), dense("w", &[2])]).contains("named w"));
         assert!(error(vec![Variable::new("w", &[3, 0], Initial::Zeros)]).contains("[3, 0]"));
-        assert!(error(vec![Variable::new("w", &[u64::MAX, 2], Initial::Zeros)]).contains("more than"));
+        assert!(error(vec![Variable::new("w", &[u64::MAX, 2], Initial::Zeros)]).contains("exceeds"));
         assert!(error(vec![Variable::new("w", &[2], Initial::HeNormal { fan_in: 0 })]).contains("fan_in"));
         assert!(error(vec![Variable::new("", &[2], Initial::Zeros)]).contains("0 bytes"));
     }

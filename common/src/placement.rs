@@ -35,9 +35,12 @@ pub struct Slice {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum PlacementError {
-    #[error("{found} shards were asked for; 1 to {SHARDS_MAX} are possible")]
+    #[error("the number of shards cannot be {found}; hint: use 1 to {SHARDS_MAX} shards")]
     Shards { found: u32 },
-    #[error("{shards} shards are too many for a model of {values} values: {empty} would own nothing")]
+    #[error(
+        "{shards} shards are too many for a model of {values} parameters: {empty} would be empty; hint: \
+         lower `--servers` or `--shards-per-server`"
+    )]
     Empty { shards: u32, values: u64, empty: ShardId },
 }
 

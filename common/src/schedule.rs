@@ -103,22 +103,29 @@ fn step_factor() -> f64 {
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum ScheduleError {
-    #[error("there is no schedule {text:?}; write constant, cosine, cosine:0.01, step or step:0.5,0.75:0.1")]
+    #[error("unknown schedule {text:?}; hint: use constant, cosine, cosine:0.01, step or step:0.5,0.75:0.1")]
     Unknown { text: String },
-    #[error("schedule {text:?} has {part:?} where a number should be; write it as {example}")]
+    #[error("{part:?} in schedule {text:?} is not a number; hint: for example, {example}")]
     Number { text: String, part: String, example: &'static str },
-    #[error("the learning rate is {found:?}; its peak must lie between 1e-30 and 1e6")]
+    #[error("the learning rate cannot be {found:?}; hint: use a value from 1e-30 to 1e6")]
     Rate { found: f64 },
-    #[error("the warm-up is {found:?} of the run; it must be at least 0 and below 1")]
+    #[error("the warmup cannot be {found:?} of the run; hint: use a fraction of at least 0 and below 1")]
     WarmUp { found: f64 },
-    #[error("the cosine schedule ends at {found:?} of the peak rate; it must lie between 0 and 1")]
+    #[error(
+        "the cosine schedule cannot end at {found:?} of the peak learning rate; hint: use a fraction from 0 \
+         to 1"
+    )]
     FinalShare { found: f64 },
-    #[error("the step schedule multiplies the rate by {found:?}; it must be above 0 and at most 1")]
+    #[error(
+        "the step schedule cannot multiply the learning rate by {found:?}; hint: use a factor above 0 and \
+         at most 1"
+    )]
     Factor { found: f64 },
-    #[error("the step schedule has {found} drops; 1 to {DROPS_MAX} are possible")]
+    #[error("the step schedule has {found} milestones, but must have 1 to {DROPS_MAX}")]
     Drops { found: usize },
     #[error(
-        "the step schedule drops at {found:?} of the run; each drop must come after {after:?} and before 1"
+        "the step schedule has a milestone at {found:?} of the run, but it must be after {after:?} and \
+         before 1"
     )]
     At { found: f64, after: f64 },
 }

@@ -73,7 +73,8 @@ pub fn serve(
             })
         });
     }
-    let address = |_| told.recv_timeout(Duration::from_secs(10)).context("the bare server did not start");
+    let address =
+        |_| told.recv_timeout(Duration::from_secs(10)).context("the QUIC benchmark server did not start");
     (0..threads).map(address).collect()
 }
 

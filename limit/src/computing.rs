@@ -31,7 +31,8 @@ pub(crate) struct Examples([Gathered; BATCHES]);
 impl Examples {
     pub(crate) fn of(plan: &Plan) -> anyhow::Result<Self> {
         let path = Path::new(&plan.data.path);
-        let loaded = data::load_for(plan, path).context("a gradient's cost depends on the data")?;
+        let loaded = data::load_for(plan, path)
+            .context("could not load the data, which the cost of a gradient depends on")?;
         data::check_fit(&plan.model.name, models::by_name(&plan.model.name)?.input(), &loaded)?;
         let owned = data::owned(plan, loaded, WorkerId(0))?;
         let mut all = (0..plan.clients.count).flat_map(|client| owned.of(ClientId(client))).copied().cycle();

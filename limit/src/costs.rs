@@ -38,7 +38,7 @@ const TIMES: (f64, f64) = (10.0, 4000.0);
 pub fn measure(plan: &Plan, cores: usize) -> anyhow::Result<Costs> {
     ensure!(
         plan.mode.local().is_none(),
-        "a push of {} is a whole training, not one gradient: there is no limit by this formula",
+        "cannot measure the peak throughput of {}, because each push covers many local steps",
         plan.mode
     );
     let layout = plan.layout()?;
@@ -189,7 +189,7 @@ fn wire(plan: &Plan, payload: Payload) -> anyhow::Result<f64> {
     let probe = bare::exchange(&servers, &workers[..1], payload, 20)?;
     let times = times(probe.wall / 20) / u64::from(plan.cluster.workers).max(1);
     let took = bare::exchange(&servers, &workers, payload, times.max(TIMES.0 as u64));
-    Ok(took.context("bytes could not be exchanged over loopback")?.core_seconds())
+    Ok(took.context("could not exchange data over loopback")?.core_seconds())
 }
 
 /// How often an operation that takes this long is repeated in the time for its measurement.

@@ -104,7 +104,8 @@ fn serve_at<'a>(
     Box::pin(async move {
         if let Some(place) = options.advertise.as_deref().filter(|place| is_everywhere(place)) {
             let reason = anyhow::anyhow!(
-                "--advertise {place} names no machine; give the address at which others reach this one"
+                "`--advertise {place}` is a wildcard address; hint: use the address at which other nodes \
+                 reach this one"
             );
             return Err(reason).or_exit(Exit::Usage);
         }
@@ -155,13 +156,14 @@ fn serve_at<'a>(
             (role, part) => {
                 let needed = match part {
                     ServerRole::Coordinator { .. } => {
-                        "--plan makes this server the coordinator, which is server 0"
+                        "`--plan` starts the coordinator, which requires the identity of server 0"
                     }
                     ServerRole::Shards { .. } => {
-                        "--coordinator makes this a shard server, which is server 1 or higher"
+                        "`--coordinator` starts a shard server, which requires the identity of server 1 or \
+                         higher"
                     }
                 };
-                return Err(anyhow::anyhow!("{needed}; this identity is that of {role}"))
+                return Err(anyhow::anyhow!("{needed}, but this identity is for {role}"))
                     .or_exit(Exit::Usage);
             }
         };

@@ -143,7 +143,7 @@ async fn followed<F: Future<Output = ()>>(
 
 fn assert_silent((exit, said): (Exit, String), expected: Exit) {
     assert!(said.starts_with("the coordinator at 127.0.0.1:"), "{said}");
-    assert!(said.ends_with(" has said nothing for 1.5 s"), "{said}");
+    assert!(said.ends_with(" has not responded for 1.5 s"), "{said}");
     assert_eq!(exit, expected);
 }
 
@@ -185,7 +185,7 @@ async fn a_coordinator_that_reads_nothing_is_given_up() {
     };
     let limits = Limits { stream_window: 65_536, ..Limits::default() };
     let (exit, said) = followed(limits, deaf, pending()).await;
-    assert!(said.ends_with(": the peer has taken nothing of what was sent to it for 1.5 s"), "{said}");
+    assert!(said.ends_with(": the peer has not read any data for 1.5 s"), "{said}");
     assert_eq!(exit, Exit::Run);
 }
 
@@ -200,7 +200,7 @@ async fn a_shard_server_that_is_told_to_end_does_so_while_the_coordinator_only_l
     };
     let soon = tokio::time::sleep(Duration::from_millis(500));
     let (_, said) = followed(Limits::default(), lives, soon).await;
-    assert_eq!(said, "server 1 was told to end");
+    assert_eq!(said, "server 1 was interrupted");
 }
 
 /// The first words that server 1 hears when it joins a run of this plan and nobody else does.

@@ -213,7 +213,7 @@ impl StatusStream {
                 CoordinatorMessage::Silent(after) => return Err(ClientError::silent(COORDINATOR, after)),
                 CoordinatorMessage::Lost(why) => return Err(ClientError::Gone(why)),
                 CoordinatorMessage::Nothing if changed.is_err() => {
-                    return Err(ClientError::Gone("its stream has ended".into()));
+                    return Err(ClientError::Gone("it closed the stream".into()));
                 }
                 CoordinatorMessage::Nothing => {}
             }
@@ -267,7 +267,7 @@ async fn join(
     patience: Patience,
 ) -> Result<(Endpoint, ControlStream), ClientError> {
     if identity.role() != Role::Observer {
-        return Err(ClientError::WrongRole { expected: "an observer's", found: identity.role() });
+        return Err(ClientError::WrongRole { expected: "an observer", found: identity.role() });
     }
     let endpoint = Endpoint::client(identity, &Limits::default())?;
     let run_ends = Arc::default();

@@ -72,7 +72,7 @@ pub fn train_with(
     match trained {
         Ok(report) => client.leave(report).map_err(failure),
         Err(failure) if failure.exit == Exit::Interrupted && is_elastic(client.plan()) => {
-            tracing::info!("leaving the training, which goes on without this worker");
+            tracing::info!("leaving the run, which continues without this worker");
             client.leave(WorkerReport::default()).map_err(self::failure)
         }
         Err(failure) if failure.error.is::<ClientError>() => {
@@ -249,17 +249,19 @@ fn prepare(
     (path, begun): (Option<PathBuf>, Option<Early>),
 ) -> Result<Prepared, Failure> {
     if model.variables() != plan.model.variables {
-        let reason = anyhow!("this program's model {} has other variables than the plan", plan.model.name);
+        let reason =
+            anyhow!("the variables of this program's model {} do not match the plan", plan.model.name);
         return Err(reason).or_exit(Exit::Input);
     }
     let path = path.unwrap_or_else(|| PathBuf::from(&plan.data.path));
     let data =
-        data::load_begun(plan, &path, begun).context("the data cannot be used").or_exit(Exit::Input)?;
+        data::load_begun(plan, &path, begun).context("could not load the data").or_exit(Exit::Input)?;
     data::check_fit(&plan.model.name, model.input(), &data).or_exit(Exit::Input)?;
     let fingerprint = format!("{:016x}", data.fingerprint());
     if !plan.data.fingerprint.is_empty() && fingerprint != plan.data.fingerprint {
         let reason = anyhow!(
-            "{} holds other data than the run was planned with (fingerprint {fingerprint}, the plan says {})",
+            "{} does not contain the data that the run was planned with (fingerprint {fingerprint}, \
+             expected {})",
             path.display(),
             plan.data.fingerprint
         );

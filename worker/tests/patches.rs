@@ -215,7 +215,7 @@ async fn after_a_break_amid_patches_all_is_asked_for_and_what_was_whole_is_not()
 
 #[tokio::test]
 async fn what_are_no_patches_is_an_error_and_touches_nothing() {
-    for (what, says) in [("too many", "bytes of slices"), ("out of order", "is not above the one before")] {
+    for (what, says) in [("too many", "bytes of slices"), ("out of order", "are not increasing")] {
         let (scene, endpoint) = scene();
         let mut reference = Reference::new(&scene);
         let server = async {

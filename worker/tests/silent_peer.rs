@@ -34,14 +34,14 @@ const OFTEN: Duration = Duration::from_millis(100);
 /// The least that a stream can be allowed ahead of its reader, in bytes.
 const WINDOW: u64 = 65_536;
 
-const COORDINATOR_SILENT: &str = "the coordinator has said nothing for 2 s";
-const STATUS_SILENT: &str = "the coordinator has said nothing for 1.6 s";
-const COORDINATOR_DEAF: &str = "the coordinator has taken nothing of what was sent to it for 2 s";
-const STATUS_DEAF: &str = "the coordinator has taken nothing of what was sent to it for 1.6 s";
-const FAREWELL_DEAF: &str = "the coordinator has taken nothing of what was sent to it for 0.9 s";
-const NOT_LET_IN: &str = "the coordinator has said nothing for 1 s";
-const SHARD_SILENT: &str = "shard 0 has said nothing for 2 s";
-const SHARD_DEAF: &str = "shard 0 has taken nothing of what was sent to it for 2 s";
+const COORDINATOR_SILENT: &str = "the coordinator has not responded for 2 s";
+const STATUS_SILENT: &str = "the coordinator has not responded for 1.6 s";
+const COORDINATOR_DEAF: &str = "the coordinator has not read any data for 2 s";
+const STATUS_DEAF: &str = "the coordinator has not read any data for 1.6 s";
+const FAREWELL_DEAF: &str = "the coordinator has not read any data for 0.9 s";
+const NOT_LET_IN: &str = "the coordinator has not responded for 1 s";
+const SHARD_SILENT: &str = "shard 0 has not responded for 2 s";
+const SHARD_DEAF: &str = "shard 0 has not read any data for 2 s";
 
 /// What the coordinator does after it has read the first word on the control stream. It reads no other.
 #[derive(Clone, Copy, Debug, PartialEq)]

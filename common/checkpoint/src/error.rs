@@ -15,7 +15,8 @@ pub enum StoreError {
     },
     /// No store has a file of this name.
     #[error(
-        "{name:?} is not a file's name; right is FOLDER/FILE, each of letters, digits, '-', '_' and '.', not first"
+        "invalid file name {name:?}; expected DIRECTORY/FILE, each made of letters, digits, '-', '_' and \
+         '.', and not starting with '.'"
     )]
     Name {
         /// What was given.
@@ -70,7 +71,7 @@ pub enum Damage {
         file: String,
     },
     /// A file was cut or has grown.
-    #[error("{file} has {found} bytes, right are {right}")]
+    #[error("{file} has {found} bytes, expected {right}")]
     Length {
         /// The file.
         file: String,
@@ -80,7 +81,7 @@ pub enum Damage {
         right: u64,
     },
     /// A file's bytes have changed.
-    #[error("{file} has the checksum {found}, right is {right}")]
+    #[error("{file} has checksum {found}, expected {right}")]
     Checksum {
         /// The file.
         file: String,
@@ -98,7 +99,7 @@ pub enum Damage {
         why: String,
     },
     /// No slice holds these values.
-    #[error("{file}: nothing holds the values {start}..{end} of variable {variable}")]
+    #[error("{file}: elements {start}..{end} of variable {variable} are missing")]
     Gap {
         /// The manifest.
         file: String,
@@ -110,7 +111,7 @@ pub enum Damage {
         end: u64,
     },
     /// Two slices hold the same values.
-    #[error("{file}: two slices hold the values {start}..{end} of variable {variable}")]
+    #[error("{file}: elements {start}..{end} of variable {variable} are in two slices")]
     Overlap {
         /// The manifest.
         file: String,

@@ -10,7 +10,7 @@
 
 #[cfg(target_endian = "big")]
 compile_error!(
-    "Windlass stores floats as they lie in memory, in little-endian order; this target is big-endian"
+    "Windlass requires a little-endian target, because it stores floats in their in-memory representation"
 );
 
 mod checkpoint;

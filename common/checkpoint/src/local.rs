@@ -152,8 +152,9 @@ pub fn write_file(path: &Path, parts: &[&[u8]]) -> io::Result<()> {
 /// when it is durable.
 pub(crate) fn write_whole(path: &Path, write: impl FnOnce(&Path) -> io::Result<File>) -> io::Result<()> {
     let folder = parent_of(path);
-    let file =
-        path.file_name().ok_or_else(|| io::Error::new(ErrorKind::InvalidInput, "it has no file name"))?;
+    let file = path
+        .file_name()
+        .ok_or_else(|| io::Error::new(ErrorKind::InvalidInput, "the path has no file name"))?;
     let temporary = claim(folder, file)?;
     let written =
         write(&temporary).and_then(|file| file.sync_all()).and_then(|()| fs::rename(&temporary, path));

@@ -81,7 +81,7 @@ impl Manifest {
                     });
                 }
                 values if values > right => {
-                    let why = format!("variable {variable} has {values} values, right are {right}");
+                    let why = format!("variable {variable} has {values} elements, expected {right}");
                     return Err(Damage::Malformed { file, why });
                 }
                 _ => {}
@@ -90,7 +90,7 @@ impl Manifest {
         match found.first_key_value() {
             None => Ok(()),
             Some((variable, _)) => {
-                let why = format!("it holds a variable {variable}, which the model does not have");
+                let why = format!("the checkpoint has a variable {variable} that the model does not have");
                 Err(Damage::Malformed { file, why })
             }
         }
@@ -104,7 +104,7 @@ impl Manifest {
             let right = name::shard_file(self.number, file.shard);
             if file.name != right {
                 let why =
-                    format!("the file of shard {} is called {:?}, right is {right}", file.shard, file.name);
+                    format!("the file of shard {} is named {:?}, expected {right}", file.shard, file.name);
                 return Err(Damage::malformed(&manifest, why));
             }
             if !shards.insert(file.shard) {
@@ -116,8 +116,10 @@ impl Manifest {
             for (_, slice) in slices {
                 let (file, variable) = (manifest.clone(), variable.to_owned());
                 let Some(end) = slice.start.checked_add(slice.values).filter(|&end| end > slice.start) else {
-                    let why =
-                        format!("a slice of {variable} has {} values from {}", slice.values, slice.start);
+                    let why = format!(
+                        "a slice of {variable} has {} elements starting at {}",
+                        slice.values, slice.start
+                    );
                     return Err(Damage::Malformed { file, why });
                 };
                 if slice.start > covered {
@@ -157,7 +159,10 @@ impl Manifest {
         let bytes = store.read(&file).map_err(|error| Damage::of_read(&file, error))?;
         let manifest = Self::parse(&file, &bytes)?;
         if manifest.number != number {
-            let why = format!("it is of checkpoint {}, its folder's name says {number}", manifest.number);
+            let why = format!(
+                "the manifest is for checkpoint {}, but its directory is for checkpoint {number}",
+                manifest.number
+            );
             return Err(Damage::Malformed { file, why });
         }
         manifest.check()?;
@@ -166,7 +171,7 @@ impl Manifest {
 
     fn parse(file: &str, bytes: &[u8]) -> Result<Self, Damage> {
         let malformed = |why: String| Damage::malformed(file, why);
-        let shape = || malformed(format!("its first line is not \"{MAGIC}{FORMAT} BYTES CHECKSUM\""));
+        let shape = || malformed(format!("the first line is not \"{MAGIC}{FORMAT} BYTES CHECKSUM\""));
         let line = bytes.iter().position(|&byte| byte == b'\n').ok_or_else(shape)?;
         let (head, body) = bytes.split_at(line + 1);
         let text = str::from_utf8(&head[..line]).map_err(|_| shape())?;
@@ -177,7 +182,9 @@ impl Manifest {
             return Err(shape());
         };
         if format != FORMAT.to_string() {
-            return Err(malformed(format!("it is of format {format:?}, this program knows format {FORMAT}")));
+            return Err(malformed(format!(
+                "the manifest has format {format:?}, but this version of Windlass reads format {FORMAT}"
+            )));
         }
         let right: u64 = length.parse().map_err(|_| shape())?;
         if body.len() as u64 != right {
@@ -192,7 +199,8 @@ impl Manifest {
         if head != header(body).as_bytes() {
             return Err(shape());
         }
-        serde_json::from_slice(body).map_err(|error| malformed(format!("it cannot be read: {error}")))
+        serde_json::from_slice(body)
+            .map_err(|error| malformed(format!("the manifest cannot be parsed: {error}")))
     }
 }
 

@@ -53,7 +53,7 @@ impl ObjectStore {
     pub fn open(location: &str) -> Result<Self, StoreError> {
         let wrong =
             |why: &dyn Display| StoreError::Location { location: location.to_owned(), why: why.to_string() };
-        let form = "right is s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX";
+        let form = "expected s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX";
         let (scheme, rest) = location.split_once("://").ok_or_else(|| wrong(&form))?;
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         if bucket.is_empty() {
@@ -147,10 +147,10 @@ impl ObjectStore {
         let what = if name.is_empty() { self.place() } else { format!("{}/{name}", self.location) };
         let text = error.to_string();
         let (kind, why) = match error {
-            Error::NotFound { .. } => (ErrorKind::NotFound, format!("there is no bucket {}", self.bucket)),
+            Error::NotFound { .. } => (ErrorKind::NotFound, format!("bucket {} does not exist", self.bucket)),
             // This is an error code of the S3 API, which `object_store` exposes only as part of the response text.
             _ if text.contains("NoSuchBucket") => {
-                (ErrorKind::NotFound, format!("there is no bucket {}", self.bucket))
+                (ErrorKind::NotFound, format!("bucket {} does not exist", self.bucket))
             }
             Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => {
                 (ErrorKind::PermissionDenied, text)

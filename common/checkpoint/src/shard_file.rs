@@ -156,7 +156,7 @@ fn header(tensors: Vec<(String, TensorInfo)>) -> Result<Vec<u8>, String> {
     let mut header = serde_json::to_vec(&metadata).map_err(|error| error.to_string())?;
     header.resize(header.len().next_multiple_of(PREFIX_BYTES), b' ');
     if header.len() > HEADER_BYTES_MAX {
-        return Err(format!("its header has {} bytes, at most {HEADER_BYTES_MAX} can be read", header.len()));
+        return Err(format!("the header has {} bytes, over the limit of {HEADER_BYTES_MAX}", header.len()));
     }
     Ok(header)
 }
@@ -195,9 +195,8 @@ impl Opened {
         if found != file.xxh3 {
             return Err(Damage::Checksum { file: name.clone(), found, right: file.xxh3.clone() });
         }
-        let (header, metadata) = safetensors::SafeTensors::read_metadata(&bytes).map_err(|error| {
-            Damage::malformed(name, format!("it is not a sound safetensors file: {error}"))
-        })?;
+        let (header, metadata) = safetensors::SafeTensors::read_metadata(&bytes)
+            .map_err(|error| Damage::malformed(name, format!("not a valid safetensors file: {error}")))?;
         Ok(Self { name: name.clone(), data: PREFIX_BYTES + header, bytes, metadata })
     }
 
@@ -205,12 +204,12 @@ impl Opened {
     pub(crate) fn floats(&self, kind: &Kind<'_>, slice: &SliceEntry) -> Result<&[u8], Damage> {
         let tensor = tensor(kind, slice.start, &slice.variable);
         let damage = |found: String| {
-            let right = format!("{} values of F32", slice.values);
-            Damage::malformed(&self.name, format!("the tensor {tensor} {found}, right are {right}"))
+            let right = format!("{} F32 elements", slice.values);
+            Damage::malformed(&self.name, format!("tensor {tensor} {found}, expected {right}"))
         };
-        let info = self.metadata.info(&tensor).ok_or_else(|| damage("is not there".to_owned()))?;
+        let info = self.metadata.info(&tensor).ok_or_else(|| damage("is missing".to_owned()))?;
         if info.dtype != Dtype::F32 || info.shape != [slice.values as usize] {
-            return Err(damage(format!("is {:?} of {:?}", info.shape, info.dtype)));
+            return Err(damage(format!("has shape {:?} and type {:?}", info.shape, info.dtype)));
         }
         let (start, end) = info.data_offsets;
         Ok(&self.bytes[self.data + start..self.data + end])
@@ -228,7 +227,7 @@ impl Opened {
         let info = self.metadata.info(&format!("{LEFT}{name}"));
         let info = info.filter(|info| info.dtype == Dtype::F32 && info.shape == [all as usize]);
         let info = info.ok_or_else(|| {
-            Damage::malformed(&self.name, format!("the tensor {LEFT}{name} is not {all} values of F32"))
+            Damage::malformed(&self.name, format!("tensor {LEFT}{name} does not have {all} F32 elements"))
         })?;
         let (start, end) = info.data_offsets;
         Ok(&self.bytes[self.data + start..self.data + end])
@@ -254,10 +253,10 @@ impl Opened {
                 continue;
             }
             let Some((state, start, variable)) = parse(name) else {
-                return malformed(format!("the tensor {name} is no slice"));
+                return malformed(format!("tensor {name} is not a slice"));
             };
             let Some((slice, found)) = slices.get_mut(&(start, variable)) else {
-                return malformed(format!("the tensor {name} is of a slice that the manifest does not name"));
+                return malformed(format!("tensor {name} belongs to a slice that is not in the manifest"));
             };
             if let Some(state) = state {
                 self.floats(&Kind::State(state), slice)?;
@@ -269,7 +268,8 @@ impl Opened {
             if *right != found {
                 let (variable, start) = (&slice.variable, slice.start);
                 return malformed(format!(
-                    "the slice of {variable} at {start} has the states {found:?}, others of it {right:?}"
+                    "the slice of {variable} at {start} has the optimizer states {found:?}, but its other \
+                     slices have {right:?}"
                 ));
             }
         }

@@ -64,12 +64,13 @@ pub trait Store: Send + Sync + Debug {
 pub fn open(location: &str) -> Result<Arc<dyn Store>, StoreError> {
     let error = |why: &str| StoreError::Location { location: location.to_owned(), why: why.to_owned() };
     match location.split_once("://") {
-        None if location.is_empty() => Err(error("it is empty; right is the path of a folder")),
+        None if location.is_empty() => Err(error("the location is empty; hint: use the path of a directory")),
         None => Ok(Arc::new(LocalStore::new(location))),
         Some(("s3" | "gs" | "az", _)) => remote(location),
-        Some(_) => {
-            Err(error("right is the path of a folder, or s3://, gs:// or az:// with bucket and prefix"))
-        }
+        Some(_) => Err(error(
+            "unknown URL scheme; hint: use the path of a directory, or s3://, gs:// or az:// with a \
+                 bucket and a prefix",
+        )),
     }
 }
 
@@ -80,7 +81,8 @@ fn remote(location: &str) -> Result<Arc<dyn Store>, StoreError> {
 
 #[cfg(not(feature = "object-store"))]
 fn remote(location: &str) -> Result<Arc<dyn Store>, StoreError> {
-    let why = "this program is built without object stores; build it with: cargo build --release --features object-store";
+    let why = "this build has no object store support; hint: install the wheel, or build with `--features \
+         object-store`";
     Err(StoreError::Location { location: location.to_owned(), why: why.to_owned() })
 }
 

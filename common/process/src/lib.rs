@@ -94,7 +94,9 @@ pub async fn interrupted(with_stdin: bool) {
         });
     }
     let Ok(mut requests) = EndRequests::listen() else {
-        tracing::warn!("this system gives no signals; only SIGKILL ends this process early");
+        tracing::warn!(
+            "could not install signal handlers, so this process cannot shut down cleanly on a signal"
+        );
         return std::future::pending().await;
     };
     let (tell, asked) = tokio::sync::oneshot::channel();

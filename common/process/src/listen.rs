@@ -9,6 +9,6 @@ use std::net::{SocketAddr, ToSocketAddrs};
 pub fn listen_address(text: &str) -> Result<SocketAddr, String> {
     let found = text
         .to_socket_addrs()
-        .map_err(|error| format!("{error}; write host:port, such as 127.0.0.1:7171"))?;
-    found.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| "it has no address".to_owned())
+        .map_err(|error| format!("{error}; hint: use host:port, such as 127.0.0.1:7171"))?;
+    found.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| "the name resolves to no address".to_owned())
 }

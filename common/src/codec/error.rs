@@ -4,31 +4,31 @@
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum CodecError {
-    #[error("{values} values as {codec} take {expected} bytes; there are {found}")]
+    #[error("expected {expected} bytes for {values} elements in {codec}, found {found}")]
     Length { codec: &'static str, values: usize, expected: u64, found: usize },
     #[error(
-        "scale {index} has the bits {bits:#010x}; a finite number of at least 0 is possible, or 0x7fc00000 for values \
-         that are not finite"
+        "scale {index} has the bits {bits:#010x}; expected a finite, non-negative number, or 0x7fc00000 for \
+         non-finite elements"
     )]
     Scale { index: usize, bits: u32 },
-    #[error("value {index} is encoded as -128; -127 to 127 are possible")]
+    #[error("element {index} is encoded as -128; expected -127 to 127")]
     Code { index: usize },
-    #[error("the bits that fill the last byte are not all 0")]
+    #[error("the padding bits of the last byte are not zero")]
     Padding,
-    #[error("a slice of top-k begins with the byte {found}; 0 (sparse) and 1 (dense) are possible")]
+    #[error("a top-k slice starts with the byte {found}; expected 0 (sparse) or 1 (dense)")]
     Form { found: u8 },
-    #[error("{found} values are said to be kept of {values}")]
+    #[error("the slice claims to hold {found} of {values} elements")]
     Count { found: u64, values: usize },
-    #[error("the bytes end within what is kept number {number} of {count}")]
+    #[error("the payload ends inside sparse entry {number} of {count}")]
     Short { number: u64, count: u64 },
-    #[error("the index of what is kept number {number} is beyond {values} values")]
+    #[error("the index of sparse entry {number} is out of range for {values} elements")]
     Index { number: u64, values: usize },
-    #[error("an index of the block at value {start} is not above the one before it")]
+    #[error("the indices of the block at element {start} are not increasing")]
     Order { start: usize },
-    #[error("the next slice of the payload takes {expected} bytes, and {found} are left")]
+    #[error("the next slice of the payload needs {expected} bytes, but only {found} remain")]
     Payload { expected: u64, found: usize },
-    #[error("{found} bytes are neither {values} values nor the factors of as many")]
+    #[error("{found} bytes match neither {values} elements nor their factors")]
     Factors { found: usize, values: usize },
-    #[error("{found} bytes are left over after the last index")]
+    #[error("{found} extra bytes follow the last index")]
     Trailing { found: usize },
 }

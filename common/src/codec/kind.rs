@@ -124,13 +124,13 @@ impl Codec {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnknownCodec {
     #[error(
-        "there is no codec {found:?}; there are f32, bf16, f16, int8, int8-stochastic, topk with a share such as topk:1%, \
-         sign, factors and int4"
+        "unknown codec {found:?}; hint: use f32, bf16, f16, int8, int8-stochastic, int4, sign, factors, or \
+         topk with a fraction, such as topk:1%"
     )]
     Name { found: String },
     #[error(
-        "{found:?} is no share of the values for topk: 0.0001% to 100% in steps of 0.0001%, as topk:1%, or the same as a \
-         number below 1, as topk:0.01, are possible"
+        "invalid topk fraction {found:?}; hint: use 0.0001% to 100% in steps of 0.0001%, such as topk:1%, \
+         or a number below 1, such as topk:0.01"
     )]
     Share { found: String },
 }
@@ -240,12 +240,12 @@ mod tests {
     fn a_wrong_text_is_told_what_is_possible() {
         let error = |text: &str| text.parse::<Codec>().unwrap_err().to_string();
         let unknown = error("int3");
-        assert!(unknown.starts_with("there is no codec \"int3\""), "{unknown}");
+        assert!(unknown.starts_with("unknown codec \"int3\""), "{unknown}");
         for codec in Codec::all() {
             assert!(unknown.contains(&codec.to_string()), "{unknown} lacks {codec}");
         }
         for text in ["", "F32", "int8:stochastic", "sign ", "top-k:1%"] {
-            assert!(error(text).starts_with("there is no codec"), "{text}");
+            assert!(error(text).starts_with("unknown codec"), "{text}");
         }
         for share in [
             "",
@@ -269,7 +269,7 @@ mod tests {
         ] {
             let error = error(&format!("topk:{share}"));
             assert!(
-                error.starts_with(&format!("{share:?} is no share")) && error.contains("topk:1%"),
+                error.starts_with(&format!("invalid topk fraction {share:?}")) && error.contains("topk:1%"),
                 "{error}"
             );
         }

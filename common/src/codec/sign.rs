@@ -177,6 +177,6 @@ mod tests {
             assert_eq!(decode(&bytes, &mut out), Err(CodecError::Padding));
         }
         let error = decode(&bytes, &mut [0.0; 17]).unwrap_err().to_string();
-        assert_eq!(error, "17 values as sign take 7 bytes; there are 6");
+        assert_eq!(error, "expected 7 bytes for 17 elements in sign, found 6");
     }
 }

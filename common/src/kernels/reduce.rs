@@ -51,13 +51,13 @@ pub struct Contribution<'a> {
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum ReduceError {
-    #[error("there is no contribution to average; a mean needs at least one")]
+    #[error("cannot average zero contributions")]
     Empty,
-    #[error("contribution {index} has {found} values, the mean has {expected}")]
+    #[error("contribution {index} has {found} elements, expected {expected}")]
     Length { index: usize, found: usize, expected: usize },
-    #[error("the contributions come from 0 examples together; a mean needs at least one")]
+    #[error("cannot average contributions with a total of 0 examples")]
     NoExamples,
-    #[error("the sum of the contributions is to be divided by {found}; it takes a positive number")]
+    #[error("cannot divide the sum of the contributions by {found}; the divisor must be positive")]
     Divisor { found: f32 },
 }
 
@@ -317,7 +317,7 @@ mod tests {
         assert_eq!(mean(&[(vec![1.0], 0)]), Err(ReduceError::NoExamples));
         assert_eq!(mean(&[(vec![1.0], 0), (vec![1.0], 0)]), Err(ReduceError::NoExamples));
         let error = mean(&[(vec![1.0; 3], 1), (vec![1.0; 2], 1)]).unwrap_err();
-        assert_eq!(error.to_string(), "contribution 1 has 2 values, the mean has 3");
+        assert_eq!(error.to_string(), "contribution 1 has 2 elements, expected 3");
         let mut untouched = [5.0; 2];
         let wrong = [Contribution { values: &[1.0; 3], count: 1 }];
         assert!(weighted_mean(wrong, &mut untouched).is_err());

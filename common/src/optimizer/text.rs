@@ -9,17 +9,21 @@ use super::Optimizer;
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum OptimizerError {
-    #[error("there is no optimizer {name:?}; there are {}", names())]
+    #[error("unknown optimizer {name:?}; hint: use one of {}", names())]
     Unknown { name: String },
-    #[error("optimizer {optimizer} has no {setting:?}; it has {known}")]
+    #[error("optimizer {optimizer} has no setting {setting:?}; hint: its settings are {known}")]
     Setting { optimizer: &'static str, setting: String, known: String },
-    #[error("optimizer {optimizer} is given {setting} twice; once is enough")]
+    #[error("{setting} is specified twice for optimizer {optimizer}")]
     Twice { optimizer: &'static str, setting: &'static str },
     #[error(
-        "optimizer {optimizer} is given {text:?}; write a setting and a number, such as weight_decay=0.01"
+        "invalid setting {text:?} for optimizer {optimizer}; hint: use a name and a number, such as \
+         weight_decay=0.01"
     )]
     Malformed { optimizer: &'static str, text: String },
-    #[error("optimizer {optimizer} has {setting} {found:?}; it must lie between {least:?} and {most:?}")]
+    #[error(
+        "{setting} of optimizer {optimizer} cannot be {found:?}; hint: use a value from {least:?} to \
+         {most:?}"
+    )]
     Range { optimizer: &'static str, setting: &'static str, found: f64, least: f64, most: f64 },
 }
 
@@ -146,26 +150,30 @@ mod tests {
         let error = |text: &str| text.parse::<Optimizer>().unwrap_err().to_string();
         assert_eq!(
             error("adm"),
-            "there is no optimizer \"adm\"; there are sgd, momentum, nesterov, adagrad, rmsprop, adam, adamw, \
-             fedadagrad, fedadam, fedyogi, delayed"
+            "unknown optimizer \"adm\"; hint: use one of sgd, momentum, nesterov, adagrad, rmsprop, adam, \
+             adamw, fedadagrad, fedadam, fedyogi, delayed"
         );
-        assert!(error("").starts_with("there is no optimizer \"\""));
-        assert!(error("Adam").starts_with("there is no optimizer \"Adam\""));
+        assert!(error("").starts_with("unknown optimizer \"\""));
+        assert!(error("Adam").starts_with("unknown optimizer \"Adam\""));
         assert_eq!(
             error("adam:beta3=0.1"),
-            "optimizer adam has no \"beta3\"; it has beta1, beta2, epsilon, weight_decay"
+            "optimizer adam has no setting \"beta3\"; hint: its settings are beta1, beta2, epsilon, \
+             weight_decay"
         );
-        assert_eq!(error("momentum:mu=0.9,mu=0.8"), "optimizer momentum is given mu twice; once is enough");
-        assert_eq!(error("fedadagrad:beta2=0.9"), "optimizer fedadagrad has no \"beta2\"; it has beta1, tau");
-        assert!(error("fedadam:weight_decay=0.1").contains("it has beta1, beta2, tau"));
+        assert_eq!(error("momentum:mu=0.9,mu=0.8"), "mu is specified twice for optimizer momentum");
+        assert_eq!(
+            error("fedadagrad:beta2=0.9"),
+            "optimizer fedadagrad has no setting \"beta2\"; hint: its settings are beta1, tau"
+        );
+        assert!(error("fedadam:weight_decay=0.1").contains("its settings are beta1, beta2, tau"));
         for text in
             ["sgd:", "sgd:weight_decay", "sgd:weight_decay=", "sgd:weight_decay=x", "sgd:weight_decay=0,"]
         {
-            assert!(error(text).contains("write a setting and a number"), "{text}: {}", error(text));
+            assert!(error(text).contains("use a name and a number"), "{text}: {}", error(text));
         }
         assert_eq!(
             error("adam:beta1=1"),
-            "optimizer adam has beta1 1.0; it must lie between 0.0 and 0.999999"
+            "beta1 of optimizer adam cannot be 1.0; hint: use a value from 0.0 to 0.999999"
         );
     }
 
@@ -194,7 +202,7 @@ mod tests {
                     let name = setting.name;
                     *setting.value = wrong;
                     let sentence = other.check().unwrap_err().to_string();
-                    let expected = format!("optimizer {} has {name} {wrong:?}; it must", optimizer.name());
+                    let expected = format!("{name} of optimizer {} cannot be {wrong:?}", optimizer.name());
                     assert!(sentence.starts_with(&expected), "{sentence}");
                 }
             }

@@ -20,7 +20,7 @@ impl Plan {
             return PlanError::range(
                 "--name",
                 format!("{:?}", self.name),
-                "1 to 128 characters without / or \\ are possible",
+                "use 1 to 128 characters, without / or \\",
             );
         }
         let (cluster, training) = (&self.cluster, &self.training);
@@ -29,28 +29,24 @@ impl Plan {
         whole("--servers", cluster.servers.into(), 1, SERVERS_MAX.into())?;
         whole("--shards-per-server", cluster.shards_per_server.into(), 1, SHARDS_PER_SERVER_MAX.into())?;
         whole("--workers", cluster.workers.into(), 1, WORKERS_MAX.into())?;
-        whole("--join-deadline", cluster.join_deadline_s, 1, 86_400)?;
-        whole("--rejoin-deadline", cluster.rejoin_deadline_s, 1, 86_400)?;
+        whole("--join-timeout", cluster.join_deadline_s, 1, 86_400)?;
+        whole("--rejoin-timeout", cluster.rejoin_deadline_s, 1, 86_400)?;
         whole("--lease", cluster.lease_s, 3, 3600)?;
-        whole("--stall-deadline", cluster.stall_deadline_s, 1, 86_400)?;
+        whole("--stall-timeout", cluster.stall_deadline_s, 1, 86_400)?;
         if let Membership::Elastic { workers_max } = cluster.membership {
             whole("--workers-max", workers_max.into(), cluster.workers.into(), WORKERS_MAX.into())?;
         }
         if self.checkpoints.keep != KEEP_ALL {
             whole("--keep", self.checkpoints.keep.into(), 1, KEEP_MAX.into())?;
         }
-        whole("--batch", training.batch.into(), 1, BATCH_MAX.into())?;
+        whole("--batch-size", training.batch.into(), 1, BATCH_MAX.into())?;
         whole("--compute-threads", training.compute_threads.into(), 1, 1024)?;
         whole("--evaluate-every", training.evaluate_every, 1, i64::MAX as u64)?;
         whole("the number of training examples", self.data.train_examples, 1, u32::MAX.into())?;
         self.data.schema.check()?;
         let is_open = training.passes == f64::INFINITY && self.model.name == OWN_MODEL;
         if !(training.passes > 0.0 && training.passes <= 1e6 || is_open) {
-            return PlanError::range(
-                "--passes",
-                training.passes,
-                "more than 0 and at most 1000000 is possible",
-            );
+            return PlanError::range("--epochs", training.passes, "use a value above 0 and at most 1000000");
         }
         self.check_clients()?;
         self.check_mode()?;
@@ -61,17 +57,17 @@ impl Plan {
             return PlanError::range(
                 "--backup",
                 backup,
-                format!("with {} workers at most {} may be left out", cluster.workers, cluster.workers - 1),
+                format!("with {} workers, use at most {}", cluster.workers, cluster.workers - 1),
             );
         }
         let sentence = |flag, e: &dyn std::fmt::Display| PlanError::Range {
             flag,
-            found: "not possible".into(),
+            found: String::new(),
             possible: e.to_string(),
         };
         self.optimizer.check().map_err(|e| sentence("--optimizer", &e))?;
         self.check_updates()?;
-        self.schedule.check().map_err(|e| sentence("the learning rate's schedule", &e))?;
+        self.schedule.check().map_err(|e| sentence("learning rate schedule", &e))?;
         self.placement()?;
         self.check_memory()
     }
@@ -79,12 +75,12 @@ impl Plan {
     fn check_updates(&self) -> Result<(), PlanError> {
         let Model { variables, updates, .. } = &self.model;
         if !updates.is_empty() && updates.len() != variables.len() {
-            let possible = format!("one for each of the {} variables is possible", variables.len());
+            let possible = format!("specify one for each of the {} variables", variables.len());
             return PlanError::range("the number of update rules", updates.len(), possible);
         }
         for rule in updates {
             if let UpdateRule::Optimizer { rate, weight_decay } = *rule {
-                number("the factor of a variable's rate", rate, 0.0..=1e6)?;
+                number("the learning rate multiplier of a variable", rate, 0.0..=1e6)?;
                 number("the weight decay of a variable", weight_decay.unwrap_or(0.0), 0.0..=1e6)?;
             }
         }
@@ -114,13 +110,13 @@ impl Plan {
                 "--push-codec",
                 self.codecs.push,
                 format!(
-                    "what it leaves out is part of checkpoints: a server would keep it {residuals} times, {bytes} bytes each, and \
-                     has room for {most}; take fewer clients, --hosting fixed, more servers, or a codec that leaves out \
-                     nothing for good"
+                    "checkpoints would include {residuals} residuals of {bytes} bytes per server, and the \
+                     limit is {most}. Use fewer clients, `--hosting fixed`, more servers, or a codec \
+                     without error feedback"
                 ),
             );
         }
-        let pushes = "pushes of one step";
+        let pushes = "pushes per step";
         let (flag, held, what) = match &self.mode {
             Mode::Sync { .. } => ("--workers", self.cluster.workers, pushes),
             Mode::Fedavg(fedavg) => ("--ask", fedavg.asked, pushes),
@@ -131,7 +127,7 @@ impl Plan {
                     1 => "the number of workers",
                     _ => "twice the number of workers",
                 };
-                (flag, versions, "versions for --compensate")
+                (flag, versions, "parameter versions for `--compensate`")
             }
             Mode::Async { .. } | Mode::Ssp { .. } | Mode::Fedasync { .. } => return Ok(()),
         };
@@ -141,8 +137,8 @@ impl Plan {
                 flag,
                 held,
                 format!(
-                    "a server would hold as many {what}, of {bytes} bytes each, and has room for {most}; take fewer, or \
-                     more servers"
+                    "a server can hold at most {most} {what}, at {bytes} bytes each. Use fewer, or add \
+                     servers"
                 ),
             );
         }
@@ -158,28 +154,32 @@ impl Plan {
             return PlanError::range(
                 "--clients",
                 count,
-                format!("with --partition own each of the {workers} workers is one client"),
+                format!("with `--partition own`, each of the {workers} workers is one client"),
             );
         }
         if *partition == Partition::Own && self.codecs.push == Codec::Factors && self.mode.local().is_none() {
             return PlanError::range(
                 "--push-codec",
                 Codec::Factors,
-                "with --partition own no example leaves its worker, and factors are made of examples: f32 has the \
-                           same values",
+                "factors reveal the examples, which `--partition own` keeps on their worker. Use f32, which \
+                 gives the same gradients",
             );
         }
         self.heterogeneity.check(workers)?;
         whole("--clients", (*count).into(), workers.into(), CLIENTS_MAX.into())?;
         if !sizes.is_empty() && sizes.len() != *count as usize {
             return PlanError::range(
-                "the number of clients' sizes",
+                "the number of client sizes",
                 sizes.len(),
-                format!("there are {count} clients"),
+                format!("specify one for each of the {count} clients"),
             );
         }
         if let Some(client) = sizes.iter().position(|&size| size == 0) {
-            return PlanError::range("--clients", count, format!("client {client} has no examples then"));
+            return PlanError::range(
+                "--clients",
+                count,
+                format!("client {client} would have no examples. Use fewer clients"),
+            );
         }
         Ok(())
     }
@@ -194,12 +194,14 @@ impl Plan {
         };
         match (&self.mode, cluster.membership) {
             _ if cluster.replicas == 0 => Ok(()),
-            _ if cluster.replicas > 1 => refused("0 or 1 is possible"),
-            _ if cluster.servers < 2 => refused("a copy is kept on another server: --servers 2 at least"),
+            _ if cluster.replicas > 1 => refused("use 0 or 1"),
+            _ if cluster.servers < 2 => {
+                refused("a standby runs on another server, so use `--servers 2` or more")
+            }
             (Mode::Sync { backup: 0 }, Membership::Fixed)
             | (Mode::Async { .. } | Mode::Ssp { .. } | Mode::Fedavg(_), _) => Ok(()),
             _ => refused(
-                "1 is possible in sync with fixed membership and without backup workers, async, ssp and fedavg",
+                "standbys require async, ssp, fedavg, or sync with fixed membership and no backup workers",
             ),
         }
     }
@@ -218,14 +220,15 @@ impl Plan {
                     return PlanError::range(
                         "--hosting",
                         "balanced",
-                        "with --partition own only the worker that has a client's data can train it: fixed",
+                        "with `--partition own`, only the worker that holds a client's data can train it. \
+                         Use `--hosting fixed`",
                     );
                 }
                 if fedavg.sampler == Sampler::BySize && self.clients.sizes.is_empty() {
                     return PlanError::range(
                         "--sampler",
                         "by-size",
-                        "the plan must then say how many examples each client has",
+                        "this sampler requires the number of examples of each client in the plan",
                     );
                 }
                 Ok(())
@@ -239,7 +242,7 @@ impl Plan {
                     return PlanError::range(
                         "--optimizer",
                         self.optimizer.name(),
-                        "fedasync mixes values by itself: only sgd without weight decay is possible",
+                        "fedasync mixes parameters itself, so use sgd without weight decay",
                     );
                 }
                 local.check()
@@ -249,7 +252,7 @@ impl Plan {
 
     fn check_compensation(&self, lambda: Option<f32>) -> Result<(), PlanError> {
         if let Some(lambda) = lambda.filter(|lambda| !lambda.is_finite() || *lambda < 0.0) {
-            return PlanError::range("--compensate", lambda, "a finite number from 0 on is possible");
+            return PlanError::range("--compensate", lambda, "use a finite, non-negative number");
         }
         let workers = self.cluster.workers_max();
         if self.mode.compensation().is_some() && workers > COMPENSATED_MAX {
@@ -257,7 +260,8 @@ impl Plan {
                 "the number of workers",
                 workers,
                 format!(
-                    "with --compensate each shard keeps a version for each of them, {COMPENSATED_MAX} at most"
+                    "`--compensate` stores a parameter version per worker on each shard, so use at most \
+                     {COMPENSATED_MAX} workers"
                 ),
             );
         }

@@ -28,7 +28,7 @@ pub struct Checkpoints {
 
 /// How many checkpoints are kept, as a plan writes it.
 #[derive(Serialize, Deserialize)]
-#[serde(rename_all = "lowercase", expecting = "keep is a number of checkpoints, or \"all\"")]
+#[serde(rename_all = "lowercase", expecting = "keep must be a number of checkpoints or \"all\"")]
 enum Keep {
     All,
     #[serde(untagged)]

@@ -162,13 +162,13 @@ impl LocalWork {
         let most = u64::from(super::BATCH_MAX);
         match self.steps {
             Some(steps) => whole("--local-steps", steps, 1, most)?,
-            None => whole("--local-passes", self.passes.into(), 1, 100_000)?,
+            None => whole("--local-epochs", self.passes.into(), 1, 100_000)?,
         }
         if let Some(batch) = self.batch {
-            whole("--batch", batch.into(), 1, most)?;
+            whole("--batch-size", batch.into(), 1, most)?;
         }
-        number("--local-rate", self.rate, 1e-30..=1e6)?;
-        number("--local-rate-decay", self.rate_decay, 1e-6..=1.0)?;
+        number("--local-lr", self.rate, 1e-30..=1e6)?;
+        number("--local-lr-decay", self.rate_decay, 1e-6..=1.0)?;
         number("--local-momentum", self.momentum, 0.0..=0.999_999)?;
         number("--local-weight-decay", self.weight_decay, 0.0..=1e6)?;
         number("--proximal", self.proximal, 0.0..=1e6)?;
@@ -180,7 +180,7 @@ impl LocalWork {
             return PlanError::range(
                 "--stragglers",
                 self.stragglers,
-                "clients that do fewer passes need --local-passes of 2 or more",
+                "stragglers run fewer epochs, so use `--local-epochs 2` or more",
             );
         }
         Ok(())
@@ -219,8 +219,8 @@ impl Fedavg {
             if rounds.is_empty() || !rounds.iter().all(sound) {
                 return PlanError::range(
                     "--sampler",
-                    "a list that is not possible",
-                    format!("each round names {} different clients from 0 to {}", self.asked, clients - 1),
+                    "this list",
+                    format!("list {} distinct clients from 0 to {} for each round", self.asked, clients - 1),
                 );
             }
         }
@@ -232,7 +232,7 @@ pub(super) fn whole(flag: &'static str, found: u64, min: u64, max: u64) -> Resul
     if (min..=max).contains(&found) {
         return Ok(());
     }
-    let possible = format!("{min} to {max} is possible");
+    let possible = format!("use a value from {min} to {max}");
     PlanError::range(flag, found, possible)
 }
 
@@ -244,7 +244,7 @@ pub(super) fn number(
     if range.contains(&found) {
         return Ok(());
     }
-    let possible = format!("{} to {} is possible", range.start(), range.end());
+    let possible = format!("use a value from {} to {}", range.start(), range.end());
     PlanError::range(flag, found, possible)
 }
 
@@ -270,14 +270,17 @@ mod tests {
     fn what_is_not_possible_is_named() {
         assert_eq!(fedavg().check(100), Ok(()));
         let sentence = |fedavg: Fedavg, clients| fedavg.check(clients).unwrap_err().to_string();
-        assert_eq!(sentence(Fedavg { quorum: 11, ..fedavg() }, 100), "--quorum is 11; 1 to 10 is possible");
-        assert_eq!(sentence(fedavg(), 11), "--ask is 12; 10 to 11 is possible");
-        assert_eq!(sentence(fedavg(), 9), "--cohort is 10; 1 to 9 is possible");
+        assert_eq!(
+            sentence(Fedavg { quorum: 11, ..fedavg() }, 100),
+            "`--quorum` cannot be 11; hint: use a value from 1 to 10"
+        );
+        assert_eq!(sentence(fedavg(), 11), "`--ask` cannot be 12; hint: use a value from 10 to 11");
+        assert_eq!(sentence(fedavg(), 9), "`--cohort` cannot be 10; hint: use a value from 1 to 9");
         let rounds = vec![vec![0; 12]];
         let twice = sentence(Fedavg { sampler: Sampler::List { rounds }, ..fedavg() }, 100);
-        assert!(twice.contains("12 different clients from 0 to 99"), "{twice}");
+        assert!(twice.contains("12 distinct clients from 0 to 99"), "{twice}");
         let local = LocalWork { stragglers: 0.5, ..LocalWork::default() };
-        assert!(sentence(Fedavg { local, ..fedavg() }, 100).contains("--local-passes of 2 or more"));
+        assert!(sentence(Fedavg { local, ..fedavg() }, 100).contains("`--local-epochs 2` or more"));
     }
 
     #[test]

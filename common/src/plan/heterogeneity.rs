@@ -110,14 +110,14 @@ impl Heterogeneity {
     /// Names the first flag that is not, what was found and what would be right.
     pub fn check(&self, workers: u32) -> Result<(), PlanError> {
         if let Some(Err(possible)) = self.step_time.map(StepTime::check) {
-            return PlanError::range("--step-time", "not possible", possible);
+            return PlanError::range("--step-time", "", possible);
         }
         if self.slow_workers > workers {
-            let possible = format!("at most the {workers} workers there are can be slow");
+            let possible = format!("use at most {workers}, the number of workers");
             return PlanError::range("--slow-workers", self.slow_workers, possible);
         }
         if self.slow_workers > 0 && self.step_time.is_none() {
-            let possible = "slowness multiplies the emulated time of a step: give --step-time, too";
+            let possible = "slow workers multiply the emulated step time, so add `--step-time`";
             return PlanError::range("--slow-workers", self.slow_workers, possible);
         }
         number("--slow-factor", self.slow_factor, 1.0..=SLOW_FACTOR_MAX)?;
@@ -125,11 +125,11 @@ impl Heterogeneity {
             return PlanError::range("--slow-pattern", self.slow_pattern, possible);
         }
         if !(0.0..1.0).contains(&self.dropout) {
-            let possible = "0 to below 1, the share of a round's clients, is possible";
-            return PlanError::range("--dropout", self.dropout, possible);
+            let possible = "use a fraction of at least 0 and below 1";
+            return PlanError::range("--client-dropout", self.dropout, possible);
         }
         if let Some(Err(possible)) = self.link_rate.map(LinkRate::check) {
-            return PlanError::range("--link-rate", "not possible", possible);
+            return PlanError::range("--link-rate", "", possible);
         }
         Ok(())
     }
@@ -189,11 +189,11 @@ impl StepTime {
 
     fn check(self) -> Result<(), String> {
         if !(1..=STEP_TIME_MAX_US).contains(&self.mean_us()) {
-            return Err(format!("a step's mean time of 1us to {} is possible", Time(STEP_TIME_MAX_US)));
+            return Err(format!("use a mean step time from 1us to {}", Time(STEP_TIME_MAX_US)));
         }
         match self {
             Self::Lognormal { sigma, .. } if !(0.0..=SIGMA_MAX).contains(&sigma) => {
-                Err(format!("a deviation of the logarithm from 0 to {SIGMA_MAX} is possible"))
+                Err(format!("use a sigma from 0 to {SIGMA_MAX}"))
             }
             _ => Ok(()),
         }
@@ -203,7 +203,7 @@ impl StepTime {
 impl SlowPattern {
     fn check(self) -> Result<(), String> {
         match self {
-            Self::Rotate { steps: 0 } => Err("a turn lasts at least 1 step".into()),
+            Self::Rotate { steps: 0 } => Err("use at least 1 step per turn".into()),
             _ => Ok(()),
         }
     }
@@ -214,7 +214,7 @@ impl LinkRate {
         let (least, most) = LINK_RATE_RANGE.into_inner();
         match LINK_RATE_RANGE.contains(&self.0) {
             true => Ok(()),
-            false => Err(format!("a rate of {} to {} is possible", Self(least), Self(most))),
+            false => Err(format!("use a bandwidth from {} to {}", Self(least), Self(most))),
         }
     }
 }

@@ -223,7 +223,7 @@ impl Codecs {
         if self.pull.is_for_values_alone() || Patch::of(self.pull).is_some() {
             return Ok(());
         }
-        let possible = "f32, bf16, f16, int8, int4 and topk from 1.5625%, one of 64 values, are possible";
+        let possible = "use f32, bf16, f16, int8, int4, or topk with at least 1.5625% (1 in 64 parameters)";
         PlanError::range("--pull-codec", self.pull, possible)
     }
 }
@@ -293,18 +293,29 @@ pub enum UpdateRule {
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum PlanError {
-    #[error("the plan cannot be read: {0}")]
+    #[error("invalid plan: {0}")]
     Text(String),
-    #[error("the plan has {found} bytes; at most {TEXT_BYTES_MAX} are possible")]
+    #[error("the plan has {found} bytes, over the limit of {TEXT_BYTES_MAX}")]
     TooLong { found: usize },
-    #[error("the plan has format {found}; this program reads formats {FORMAT_MIN} to {FORMAT}")]
+    #[error(
+        "the plan has format {found}, but this version of Windlass reads formats {FORMAT_MIN} to {FORMAT}"
+    )]
     Format { found: u32 },
-    #[error("{flag} is {found}; {possible}")]
+    #[error("{}", range_message(flag, found, possible))]
     Range { flag: &'static str, found: String, possible: String },
     #[error(transparent)]
     Layout(#[from] LayoutError),
     #[error(transparent)]
     Placement(#[from] PlacementError),
+}
+
+/// `flag` is a flag or a description. Without `found`, `possible` is the whole message.
+fn range_message(flag: &str, found: &str, possible: &str) -> String {
+    let name = if flag.starts_with("--") { format!("`{flag}`") } else { flag.to_owned() };
+    match found {
+        "" => format!("invalid {name}: {possible}"),
+        found => format!("{name} cannot be {found}; hint: {possible}"),
+    }
 }
 
 impl PlanError {
@@ -337,7 +348,7 @@ impl Plan {
         let plan: Self = toml::from_str(text).map_err(unreadable)?;
         if format < 3 && !plan.data.schema.is_empty() {
             return Err(PlanError::Text(format!(
-                "a plan of format {format} has no schema; format 3 has one"
+                "a schema requires format 3, but the plan has format {format}"
             )));
         }
         plan.check()?;
@@ -360,7 +371,7 @@ impl Plan {
             ("its codecs", self.codecs != other.codecs),
             ("its learning rate", self.schedule != other.schedule),
             ("its seed", self.seed != other.seed),
-            ("how much is trained", training(self) != training(other)),
+            ("its training settings", training(self) != training(other)),
             (
                 "its data",
                 self.data.fingerprint != other.data.fingerprint

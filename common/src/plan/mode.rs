@@ -170,7 +170,9 @@ impl FromStr for StalenessScaling {
             ["polynomial"] => Ok(Self::Polynomial { exponent: POLYNOMIAL_EXPONENT }),
             ["polynomial", exponent] => Ok(Self::Polynomial { exponent: number(exponent, 100.0)? }),
             ["hinge", a, b] => Ok(Self::Hinge { a: number(a, 1e6)?, b: number(b, 1e6)? }),
-            _ => Err(format!("{text:?} is unknown; write none, inverse, polynomial:0.5 or hinge:10:4")),
+            _ => Err(format!(
+                "unknown staleness scaling {text:?}; hint: use none, inverse, polynomial:0.5 or hinge:10:4"
+            )),
         }
     }
 }
@@ -217,10 +219,10 @@ impl Mode {
             // The gradient computed ahead is for a further step. With a bound of 0 the worker would wait for
             // itself.
             (Self::Ssp { staleness: Some(0), .. }, 2) => {
-                "in ssp it takes a bound of 1 at least: --staleness 1, or --in-flight 1"
+                "in ssp, use `--staleness 1` or more, or `--in-flight 1`"
             }
             (_, 1 | 2) => return Ok(()),
-            _ => "1 or 2 is possible",
+            _ => "use 1 or 2",
         };
         let found = self.in_flight().to_string();
         PlanError::range("--in-flight", found, possible)

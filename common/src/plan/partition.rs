@@ -84,34 +84,36 @@ pub enum Partition {
 #[allow(missing_docs)]
 pub enum PartitionError {
     #[error(
-        "there is no partition {text:?}; write iid, shards:2, dirichlet:1.0, dirichlet-class:0.5, lognormal:1.0, \
-         labels:2, column:NAME or own"
+        "unknown partition {text:?}; hint: use iid, shards:2, dirichlet:1.0, dirichlet-class:0.5, \
+         lognormal:1.0, labels:2, column:NAME or own"
     )]
     Unknown { text: String },
-    #[error("partition {text:?} needs {what} after the colon; write it as {example}")]
+    #[error("partition {text:?} needs {what} after the colon; hint: for example, {example}")]
     Parameter { text: String, what: &'static str, example: &'static str },
-    #[error("partition {partition}: the concentration must lie between 1e-6 and 1e6")]
+    #[error("partition {partition}: the concentration must be between 1e-6 and 1e6")]
     Concentration { partition: Partition },
-    #[error("partition {partition}: the deviation must lie between 0 and 10")]
+    #[error("partition {partition}: the standard deviation must be between 0 and 10")]
     Sigma { partition: Partition },
-    #[error("partition {partition}: each client needs at least one")]
+    #[error("partition {partition}: the number per client must be at least 1")]
     PerClient { partition: Partition },
-    #[error("the partition's column has no name; write it as column:NAME")]
+    #[error("the column partition needs a column name; hint: use column:NAME")]
     ColumnName,
-    #[error("there are 0 clients; at least 1 is needed")]
+    #[error("the number of clients must be at least 1")]
     NoClients,
     #[error(
-        "{clients} clients cannot share {examples} training examples, for each needs one; use fewer clients"
+        "cannot partition {examples} training examples among {clients} clients, because each needs at least \
+         one; hint: use fewer clients"
     )]
     Examples { clients: u32, examples: u64 },
     #[error(
-        "partition shards:{per_client} cuts {shards} shards for {clients} clients, and there are only {examples} \
-         training examples; use fewer clients or fewer shards"
+        "partition shards:{per_client} needs {shards} shards for {clients} clients, but there are only \
+         {examples} training examples; hint: use fewer clients or fewer shards"
     )]
     Shards { per_client: u32, clients: u32, shards: u64, examples: u64 },
     #[error(
-        "partition {partition} gives each client at least {DIRICHLET_CLASS_EXAMPLES_MIN} examples, so {clients} \
-         clients need {needed}; there are {examples} training examples; use fewer clients"
+        "partition {partition} gives each client at least {DIRICHLET_CLASS_EXAMPLES_MIN} examples, so \
+         {clients} clients need {needed}, but there are only {examples} training examples; hint: use fewer \
+         clients"
     )]
     DirichletClass { partition: Partition, clients: u32, needed: u64, examples: u64 },
 }

@@ -135,20 +135,24 @@ impl Schema {
     pub(super) fn check(&self) -> Result<(), PlanError> {
         let missing = self.missing.as_deref().unwrap_or_default();
         if !missing.is_empty() && missing.len() != self.features.len() {
-            let found = format!("{} values", missing.len());
-            let possible = format!("there are {} features", self.features.len());
-            return Err(PlanError::Range { flag: "what missing features are taken for", found, possible });
+            let found = missing.len().to_string();
+            let possible = format!("specify one for each of the {} features", self.features.len());
+            return Err(PlanError::Range {
+                flag: "the number of fill values for missing features",
+                found,
+                possible,
+            });
         }
         let Some(Scale { means, deviations }) = &self.scale else { return Ok(()) };
         let refused = |found: String, possible: &str| {
-            Err(PlanError::Range { flag: "the scale of the features", found, possible: possible.into() })
+            Err(PlanError::Range { flag: "the feature scale", found, possible: possible.into() })
         };
         if means.len() != deviations.len()
             || (!self.features.is_empty() && means.len() != self.features.len())
         {
             return refused(
-                format!("of {} features", means.len()),
-                "each feature has a mean and a deviation",
+                format!("a list of {} means", means.len()),
+                "specify one mean and one standard deviation per feature",
             );
         }
         let is_sound = |&(mean, deviation): &(&f32, &f32)| {
@@ -156,8 +160,8 @@ impl Schema {
         };
         match means.iter().zip(deviations).find(|pair| !is_sound(pair)) {
             Some((mean, deviation)) => refused(
-                format!("{mean} and {deviation}"),
-                "means are finite, and deviations finite and not negative",
+                format!("mean {mean} with standard deviation {deviation}"),
+                "use finite means and finite, non-negative standard deviations",
             ),
             None => Ok(()),
         }

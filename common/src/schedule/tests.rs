@@ -97,23 +97,23 @@ fn a_file_that_cannot_be_meant_is_refused() {
 fn a_flag_that_cannot_be_meant_gets_a_sentence() {
     let error = |text: &str| text.parse::<Shape>().unwrap_err().to_string();
     for text in ["", "linear", "constant:1", "cosine:0.1:0.1", "step:0.5:0.1:1", "Cosine"] {
-        assert!(error(text).starts_with(&format!("there is no schedule {text:?}; write constant")), "{text}");
+        assert!(error(text).starts_with(&format!("unknown schedule {text:?}; hint: use constant")), "{text}");
     }
     assert_eq!(
         error("cosine:x"),
-        "schedule \"cosine:x\" has \"x\" where a number should be; write it as cosine:0.01"
+        "\"x\" in schedule \"cosine:x\" is not a number; hint: for example, cosine:0.01"
     );
-    assert!(error("cosine:").contains("has \"\" where a number"));
-    assert!(error("step:0.5,:0.1").contains("has \"\" where a number"));
-    assert!(error("step:0.5:y").contains("has \"y\" where a number"));
-    assert!(error("cosine:1.5").contains("ends at 1.5"));
-    assert!(error("cosine:nan").contains("ends at NaN"));
+    assert!(error("cosine:").contains("\"\" in schedule"));
+    assert!(error("step:0.5,:0.1").contains("\"\" in schedule"));
+    assert!(error("step:0.5:y").contains("\"y\" in schedule"));
+    assert!(error("cosine:1.5").contains("cannot end at 1.5"));
+    assert!(error("cosine:nan").contains("cannot end at NaN"));
     assert!(error("step:0.5:0").contains("by 0.0"));
     assert!(error("step:0.5:2").contains("by 2.0"));
-    assert!(error("step:0.75,0.5").contains("drops at 0.5 of the run; each drop must come after 0.75"));
-    assert!(error("step:0.5,0.5").contains("drops at 0.5"));
-    assert!(error("step:1").contains("drops at 1.0"));
-    assert!(error(&format!("step:{}", vec!["0.5"; 65].join(","))).contains("65 drops"));
+    assert!(error("step:0.75,0.5").contains("milestone at 0.5 of the run, but it must be after 0.75"));
+    assert!(error("step:0.5,0.5").contains("milestone at 0.5"));
+    assert!(error("step:1").contains("milestone at 1.0"));
+    assert!(error(&format!("step:{}", vec!["0.5"; 65].join(","))).contains("65 milestones"));
 }
 
 #[test]
@@ -121,16 +121,16 @@ fn numbers_out_of_range_get_a_sentence() {
     let error = |schedule: Schedule| schedule.check().unwrap_err().to_string();
     for rate in [0.0, -0.1, f64::NAN, f64::INFINITY] {
         let sentence = error(Schedule { rate, ..Schedule::default() });
-        assert!(sentence.starts_with(&format!("the learning rate is {rate:?}; its peak")), "{sentence}");
+        assert!(sentence.starts_with(&format!("the learning rate cannot be {rate:?}")), "{sentence}");
     }
     for warm_up in [-0.1, 1.0, f64::NAN] {
         let sentence = error(Schedule { warm_up, ..Schedule::default() });
-        assert!(sentence.starts_with(&format!("the warm-up is {warm_up:?}")), "{sentence}");
+        assert!(sentence.starts_with(&format!("the warmup cannot be {warm_up:?}")), "{sentence}");
     }
     let shape = Shape::Step { at: vec![0.25], factor: 0.1 };
     assert!(error(Schedule { warm_up: 0.25, shape, ..Schedule::default() }).contains("after 0.25"));
     let shape = Shape::Step { at: vec![], factor: 0.1 };
-    assert!(error(Schedule { shape, ..Schedule::default() }).contains("0 drops"));
+    assert!(error(Schedule { shape, ..Schedule::default() }).contains("0 milestones"));
     assert_eq!(Schedule::default().check(), Ok(()));
 }
 

@@ -1,4 +1,4 @@
-//! Lists every message between the processes of a run; docs/protocol.md shows their order.
+//! Lists every message between the processes of a run; docs/internals/protocol.md shows their order.
 
 // What the archive macros derive (archived twins, resolvers) cannot carry docs or Debug of its own.
 #![allow(missing_docs, missing_debug_implementations)]
@@ -189,10 +189,10 @@ const METRIC_NAME_MAX: usize = 64;
 /// Says what is too much.
 pub fn check_metrics(metrics: &[(String, f64)]) -> Result<(), String> {
     if metrics.len() > METRICS_MAX {
-        return Err(format!("there are {} metrics; at most {METRICS_MAX} are possible", metrics.len()));
+        return Err(format!("too many metrics: {}, and the limit is {METRICS_MAX}", metrics.len()));
     }
     match metrics.iter().find(|(name, _)| name.len() > METRIC_NAME_MAX) {
-        Some((name, _)) => Err(format!("the metric {name:?} has a name of over {METRIC_NAME_MAX} bytes")),
+        Some((name, _)) => Err(format!("the metric name {name:?} is longer than {METRIC_NAME_MAX} bytes")),
         None => Ok(()),
     }
 }

@@ -33,11 +33,11 @@ pub const HEADER_BYTES_MAX: usize = 32 << 20;
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum WireError {
-    #[error("the header has {found} bytes; at most {HEADER_BYTES_MAX} are possible")]
+    #[error("the header has {found} bytes, over the limit of {HEADER_BYTES_MAX}")]
     TooLong { found: usize },
     #[error("the header is not a valid message: {0}")]
     Invalid(String),
-    #[error("the peer speaks protocol {found}, this program speaks {PROTOCOL}")]
+    #[error("the peer uses protocol {found}, but this program uses protocol {PROTOCOL}")]
     Protocol { found: u16 },
 }
 
@@ -234,7 +234,7 @@ mod tests {
         let mut other = header(Body::JoinWorker { process: 9 });
         other.protocol = 1;
         let error = Header::decode(&encoded(&other)).unwrap_err().to_string();
-        assert_eq!(error, format!("the peer speaks protocol 1, this program speaks {PROTOCOL}"));
+        assert_eq!(error, format!("the peer uses protocol 1, but this program uses protocol {PROTOCOL}"));
     }
 
     /// The root of an archive is at its end, so that a part of the bytes may be another valid message. Frames

@@ -17,17 +17,17 @@ use crate::ids::{
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, thiserror::Error)]
 pub enum Reject {
     /// Another run is served here. Join that one, or give up.
-    #[error("the request belongs to run {found}, this is run {expected}")]
+    #[error("the request belongs to run {found}, but this is run {expected}")]
     WrongRun { expected: RunId, found: RunId },
     /// The request belongs to another history of the run. Join again.
-    #[error("the request belongs to lineage {found}, the run is in lineage {expected}")]
+    #[error("the request belongs to lineage {found}, but the run is in lineage {expected}")]
     WrongLineage { expected: Lineage, found: Lineage },
     /// The header names another worker than the certificate, which is a fault of the program. The stream
     /// ends.
-    #[error("the request says it is from {claimed}, its certificate says {certified}")]
+    #[error("the request claims to be from {claimed}, but the certificate is for {certified}")]
     WrongIdentity { certified: String, claimed: String },
     /// This role may not send this message here, which is a fault of the program.
-    #[error("{role} may not send this message here")]
+    #[error("{role} is not allowed to send this message")]
     NotAllowed { role: String },
     /// The plan has no such worker: the identity is one too many. Give up.
     #[error("{worker} is not in the plan")]
@@ -39,92 +39,92 @@ pub enum Reject {
     #[error("{shard} is not on this server")]
     UnknownShard { shard: ShardId },
     /// The worker is no member, or its incarnation was never issued. Join.
-    #[error("{worker} has not been admitted in term {membership}")]
+    #[error("{worker} has not been admitted in membership version {membership}")]
     NotAdmitted { worker: WorkerId, membership: MembershipVersion },
     /// The worker was silent for its lease. Join again.
-    #[error("{worker} was given up: nothing was heard of it for {silent_s} s")]
+    #[error("{worker} was evicted after {silent_s} s without a heartbeat")]
     LeaseExpired { worker: WorkerId, silent_s: u64 },
     /// Others waited for the worker, and it made no step. Join again.
-    #[error("{worker} was given up: others waited for it, and it made no step for {still_s} s")]
+    #[error("{worker} was evicted after blocking other workers for {still_s} s without completing a step")]
     Stalled { worker: WorkerId, still_s: u64 },
     /// A later incarnation of the worker has joined. Give up.
-    #[error("incarnation {found} of {worker} has been succeeded by incarnation {current}")]
+    #[error("incarnation {found} of {worker} has been replaced by incarnation {current}")]
     StaleIncarnation { worker: WorkerId, found: Incarnation, current: Incarnation },
     /// A push is missing before this one. Send that one first.
-    #[error("push {found} leaves a gap: push {expected} comes first")]
+    #[error("push {found} is out of order: expected push {expected}")]
     SequenceGap { expected: Sequence, found: Sequence },
     /// The push is older than the outcomes that are remembered. It was settled long ago, so nothing is to be
     /// done.
-    #[error("the outcome of push {found} is no longer remembered: the oldest is {oldest}")]
+    #[error("the outcome of push {found} has expired: the oldest stored outcome is for push {oldest}")]
     Forgotten { found: Sequence, oldest: Sequence },
     /// In sync and fedavg the push is for a later step than the open one. Otherwise it is not for the
     /// worker's next step. Pull, and push for the step of the answer.
-    #[error("the push is for step {found}, and step {open} is open")]
+    #[error("the push is for step {found}, but step {open} is open")]
     StepNotOpen { open: Step, found: Step },
     /// The push was computed on a version that this shard has not made. Pull again.
-    #[error("the push was computed on version {found}, and version {newest} is the newest")]
+    #[error("the push was computed on version {found}, but the latest version is {newest}")]
     UnknownVersion { newest: u64, found: u64 },
     /// In fedasync, the push was computed on another version than this shard sent the worker last. Pull
     /// again.
-    #[error("the push was computed on version {found}; this worker was given version {given} last")]
+    #[error("the push was computed on version {found}, but this worker last pulled version {given}")]
     OtherBase { given: u64, found: u64 },
     /// The shard does not own this slice. Compare the plans.
-    #[error("slice {slice} is not on {shard}: no such variable here")]
+    #[error("slice {slice} is not on {shard}")]
     UnknownSlice { shard: ShardId, slice: u32 },
     /// The slice has another length here. Compare the plans.
-    #[error("slice {slice} has {expected} values, the request says {found}")]
+    #[error("slice {slice} has {expected} elements, but the request has {found}")]
     WrongLength { slice: u32, expected: u64, found: u64 },
     /// The push lacks slices of the shard, or has some twice. Compare the plans.
-    #[error("the push holds {found} slices, {shard} has {expected}: each is needed once")]
+    #[error(
+        "the push has {found} slices, but must have each of the {expected} slices of {shard} exactly once"
+    )]
     Incomplete { shard: ShardId, expected: u64, found: u64 },
     /// In fedavg, this client is not asked of this worker in the open round. Train those of
     /// `Values::clients`.
     #[error("{client} of {worker} is not in the cohort of round {step}")]
     NotInCohort { client: ClientId, worker: WorkerId, step: Step },
     /// The push names a client in a mode in which workers push for themselves. Name the worker's own number.
-    #[error("the push says it is of {client}; in this mode {worker} pushes for itself alone")]
+    #[error("the push is for {client}, but in this mode {worker} can only push for itself")]
     WrongClient { client: ClientId, worker: WorkerId },
     /// The payload is longer or shorter than its slices. Compare the plans.
-    #[error("the payload has {found} bytes, its slices take {expected}")]
+    #[error("the payload has {found} bytes, expected {expected}")]
     WrongPayload { expected: u64, found: u64 },
     /// The same, for codecs that leave the length open. Compare the plans.
-    #[error("the payload has {found} bytes; its slices take {least} to {most}")]
+    #[error("the payload has {found} bytes, expected {least} to {most}")]
     PayloadRange { least: u64, most: u64, found: u64 },
     /// The plan has another codec. Compare the plans. After a pull the stream ends.
-    #[error("the message is for values as {found}; in this run they are {expected}")]
+    #[error("the message uses codec {found}, but this run uses {expected}")]
     WrongCodec { expected: String, found: String },
     /// The codec writes no such payload, which is a fault of the program.
     #[error("the payload cannot be decoded: {reason}")]
     Undecodable { reason: String },
     /// A push counts at least one example.
-    #[error("the push counts no examples")]
+    #[error("the push has no examples")]
     NoExamples,
     /// A push counts at most 2^24 examples, since larger numbers are not exact in f32.
-    #[error("the push counts {found} examples; at most {most} are possible")]
+    #[error("the push has {found} examples, over the limit of {most}")]
     TooManyExamples { found: u32, most: u32 },
     /// The push says that it took no work, or too much. Count the examples computed.
-    #[error("the push counts {found} examples computed; 1 to {most} are possible")]
+    #[error("the push reports {found} computed examples, expected 1 to {most}")]
     WrongWork { found: u64, most: u64 },
     /// The push came before all planned processes had joined. Pull first.
-    #[error("step 0 waits until everyone has joined")]
+    #[error("step 0 cannot start until all processes have joined")]
     NotStarted,
     /// A second push for the open step came under another number. Wait for the outcome of the first.
-    #[error("{worker} has pushed for step {step} already")]
+    #[error("{worker} has already pushed for step {step}")]
     AlreadyPushed { worker: WorkerId, step: Step },
     /// A push came while one that many numbers before it is still held. Pull between pushes: values come when
     /// there is room.
-    #[error(
-        "of the last {most} pushes of {worker} the first is still held; the next may follow when it is settled"
-    )]
+    #[error("{worker} cannot push again until the oldest of its last {most} pushes is settled")]
     TooManyHeld { worker: WorkerId, most: u64 },
     /// Try again later.
-    #[error("{most} observers are connected, and no more are possible")]
+    #[error("the limit of {most} connected observers is reached")]
     TooManyObservers { most: u32 },
     /// The server cannot be left without shards now, or never.
     #[error("{server} cannot be drained: {reason}")]
     CannotDrain { server: ServerId, reason: String },
     /// The header cannot be read. The program has a fault or is of another version. The stream ends.
-    #[error("the message cannot be read: {reason}")]
+    #[error("malformed message: {reason}")]
     Malformed { reason: String },
     /// The run takes nothing more. Leave.
     #[error("the run has ended")]

@@ -43,7 +43,7 @@ pub async fn resolve(text: &str, within: Duration) -> Result<SocketAddr, Transpo
     if !well_formed {
         return Err(TransportError::Address { text: text.to_owned() });
     }
-    let mut last = "the resolver did not answer".to_owned();
+    let mut last = "the resolver did not respond".to_owned();
     let attempts = async {
         loop {
             match tokio::net::lookup_host(text).await {
@@ -52,7 +52,7 @@ pub async fn resolve(text: &str, within: Duration) -> Result<SocketAddr, Transpo
                     if let Some(address) = found.iter().find(|a| a.is_ipv4()).or_else(|| found.first()) {
                         return *address;
                     }
-                    last = "it has no address".to_owned();
+                    last = "the name resolves to no address".to_owned();
                 }
                 Err(error) => last = error.to_string(),
             }

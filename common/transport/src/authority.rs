@@ -117,9 +117,12 @@ mod tests {
             params.not_before -= 400 * DAY;
             params.not_after -= 368 * DAY;
         });
-        assert_eq!(long_gone, "its certificate expired 3 days ago; issue a new one");
+        assert_eq!(
+            long_gone,
+            "its certificate expired 3 days ago; hint: issue a new one with `windlass identities`"
+        );
         let to_come = refusal(|params| params.not_before += DAY + Duration::from_secs(330));
-        assert!(to_come.starts_with("its certificate is valid only in 5 min from now"), "{to_come}");
+        assert!(to_come.starts_with("its certificate only becomes valid in 5 min"), "{to_come}");
     }
 
     #[test]
@@ -130,7 +133,7 @@ mod tests {
                 params.subject_alt_names = CertificateParams::new(names).unwrap().subject_alt_names
             })
         };
-        assert!(names(&[]).ends_with("(such as server-0.windlass) but none"));
+        assert!(names(&[]).ends_with("(such as server-0.windlass), but none"));
         assert!(names(&["example.org"]).ends_with("but example.org"));
         assert!(
             names(&["server-0.windlass", "worker-0.windlass"])

@@ -178,7 +178,7 @@ impl Endpoint {
             let on_lanes = self.peer_sockets.as_ref().map_or(0, |peer_sockets| peer_sockets.connections());
             let open = self.inner.open_connections() + on_lanes;
             if open >= limit {
-                tracing::warn!(%address, limit, "refused a connection: as many are open as the limit allows");
+                tracing::warn!(%address, limit, "rejected a connection: the connection limit is reached");
                 incoming.refuse();
                 continue;
             }
@@ -245,7 +245,7 @@ impl Endpoint {
     ) -> Result<Connection, TransportError> {
         let deadline = Instant::now() + within;
         let (mut pause, mut patience) = (PAUSE.0, UNANSWERED.0);
-        let mut last = "nothing answered".to_owned();
+        let mut last = "no response".to_owned();
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let address = resolve(place, left).await.map_err(|error| match error {
@@ -306,7 +306,7 @@ impl Endpoint {
         let connection = Connection::new(connection, Arc::clone(&self.link), &self.limits)
             .map_err(|reason| Failure::refused(address, expected, reason.to_string()))?;
         if connection.peer() != expected {
-            let reason = format!("its certificate is that of {}", connection.peer());
+            let reason = format!("its certificate is for {}", connection.peer());
             return Err(Failure::refused(address, expected, reason));
         }
         Ok(connection)
@@ -380,15 +380,15 @@ impl Failure {
             E::ConnectionClosed(close) => match alert(close.error_code) {
                 Some(number) => {
                     let reason = format!(
-                        "it refused this process: {}",
+                        "it rejected this process: {}",
                         objection(number, "this process's certificate")
                     );
                     Self::refused(address, expected, reason)
                 }
-                None => Self::Passing("it refuses connections for now".to_owned()),
+                None => Self::Passing("it is not accepting connections yet".to_owned()),
             },
             E::VersionMismatch => {
-                Self::refused(address, expected, "it speaks another version of QUIC".to_owned())
+                Self::refused(address, expected, "it uses a different QUIC version".to_owned())
             }
             E::LocallyClosed => Self::Final(TransportError::Closed),
             E::TimedOut => Self::NoAnswer,
@@ -424,10 +424,13 @@ mod tests {
             worker.connect(address, SERVER, Duration::from_secs(60)),
         );
         let text = opened.unwrap_err().to_string();
-        let expected =
-            "it refused this process: this process's certificate was issued by another run's authority";
+        let expected = "it rejected this process: this process's certificate was issued by another run's certificate \
+             authority";
         assert!(text.starts_with(&format!("server-0 at {address}: {expected}")), "{text}");
         let text = accepted.unwrap_err().to_string();
-        assert!(text.contains("the peer's certificate was issued by another run's authority"), "{text}");
+        assert!(
+            text.contains("the peer's certificate was issued by another run's certificate authority"),
+            "{text}"
+        );
     }
 }

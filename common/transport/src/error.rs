@@ -29,16 +29,16 @@ pub enum TransportError {
     #[error("the socket cannot be used: {0}")]
     Socket(#[source] io::Error),
     /// There is no tokio runtime here.
-    #[error("an endpoint must be made inside a tokio runtime")]
+    #[error("an endpoint must be created inside a tokio runtime")]
     NoRuntime,
     /// A text is not an address.
-    #[error("\"{text}\" is not an address: write host:port, such as 127.0.0.1:7171")]
+    #[error("invalid address \"{text}\"; hint: use host:port, such as 127.0.0.1:7171")]
     Address {
         /// The text.
         text: String,
     },
     /// A name could not be resolved.
-    #[error("could not find the address of \"{text}\" within {} s: {reason}", within.as_secs_f64())]
+    #[error("could not resolve \"{text}\" within {} s: {reason}", within.as_secs_f64())]
     Resolve {
         /// The text.
         text: String,
@@ -92,12 +92,10 @@ impl TransportError {
 fn bind_reason(source: &io::Error) -> String {
     match source.kind() {
         io::ErrorKind::AddrInUse => {
-            "another process has this port; choose another or end that process".to_owned()
+            "the port is in use; hint: choose another port, or stop the process that uses it".to_owned()
         }
-        io::ErrorKind::AddrNotAvailable => "this machine has no such address".to_owned(),
-        io::ErrorKind::PermissionDenied => {
-            "no permission; ports below 1024 are the administrator's".to_owned()
-        }
+        io::ErrorKind::AddrNotAvailable => "this machine does not have that address".to_owned(),
+        io::ErrorKind::PermissionDenied => "permission denied; hint: use a port of 1024 or above".to_owned(),
         _ => source.to_string(),
     }
 }
@@ -117,13 +115,13 @@ pub enum ConnectionLost {
     #[error("this process closed the connection")]
     ClosedHere,
     /// Nothing came from the peer for the idle timeout.
-    #[error("nothing has come from the peer for the idle timeout; its process or the network is down")]
+    #[error("the connection timed out: the peer's process or the network is down")]
     Silent,
     /// The peer does not know the connection.
-    #[error("the peer has restarted and does not know the connection")]
+    #[error("the peer has restarted and reset the connection")]
     Restarted,
     /// The peer refused this process's certificate.
-    #[error("the peer refused this process: {0}")]
+    #[error("the peer rejected this process: {0}")]
     Refused(String),
     /// The QUIC protocol was violated or could not go on.
     #[error("the connection failed: {0}")]
@@ -163,12 +161,18 @@ pub(crate) fn alert(code: quinn::TransportErrorCode) -> Option<u8> {
 pub(crate) fn objection(alert: u8, whose: &str) -> String {
     match alert {
         48 | 51 => {
-            format!("{whose} was issued by another run's authority; do both belong to the same run?")
+            format!(
+                "{whose} was issued by another run's certificate authority; check that both identities \
+                 belong to the same run"
+            )
         }
-        45 => format!("{whose} has expired or is not valid yet; are the clocks of both machines right?"),
-        42 | 43 | 46 => format!("{whose} is not one for this peer and purpose"),
-        116 => "no certificate was shown".to_owned(),
-        120 => "the other side speaks another protocol version".to_owned(),
+        45 => format!("{whose} has expired or is not valid yet; check the clocks of both nodes"),
+        42 | 43 | 46 => format!("{whose} is not valid for this peer and purpose"),
+        116 => "no certificate was presented".to_owned(),
+        120 => {
+            "the peer uses a different protocol version; install the same version of Windlass on all nodes"
+                .to_owned()
+        }
         other => format!("the TLS handshake failed with alert {other}"),
     }
 }

@@ -33,14 +33,18 @@ pub enum IdentityError {
     #[error("the identity in {IDENTITY_VARIABLE}: {0}")]
     InVariable(#[source] Box<IdentityError>),
     /// Neither a file nor the variable has been given.
-    #[error("no identity: add --identity FILE, or set {IDENTITY_VARIABLE} to the text of such a file")]
+    #[error(
+        "no identity was given; hint: pass `--identity FILE`, or set {IDENTITY_VARIABLE} to the contents of \
+         an identity file"
+    )]
     NotGiven,
     /// The file could not be read.
     #[error("it could not be read: {0}")]
     Read(#[source] io::Error),
     /// The file is too large to be an identity.
     #[error(
-        "it has {found} bytes, and an identity has at most {IDENTITY_BYTES_MAX}; is it another kind of file?"
+        "it has {found} bytes, but an identity has at most {IDENTITY_BYTES_MAX}; hint: check that this is \
+         an identity file"
     )]
     TooLarge {
         /// The size of the file in bytes.
@@ -50,24 +54,24 @@ pub enum IdentityError {
     #[error("it could not be written: {0}")]
     Write(#[source] io::Error),
     /// There is a file of that name already; an identity never replaces another.
-    #[error("it exists already; remove it, or choose another name")]
+    #[error("it already exists; hint: remove it, or choose another name")]
     Exists,
     /// The text is not PEM.
-    #[error("it is not a readable PEM text: {0}")]
+    #[error("it is not valid PEM: {0}")]
     Pem(String),
     /// The text has no certificate at all.
     #[error(
-        "it has no certificate; an identity is a certificate, its private key and the run's CA certificate"
+        "it has no certificate; an identity consists of a certificate, its private key and the run's CA \
+         certificate"
     )]
     NoCertificate,
     /// The text has only one certificate.
-    #[error(
-        "it has no CA certificate; the certificate of the run's authority must follow that of the process"
-    )]
+    #[error("it has no CA certificate; the run's CA certificate must follow the certificate of the process")]
     NoAuthority,
     /// The text has more than two certificates.
     #[error(
-        "it has {found} certificates, and an identity has two: that of the process, then that of the run's CA"
+        "it has {found} certificates, but an identity has two: the certificate of the process, then the \
+         run's CA certificate"
     )]
     TooManyCertificates {
         /// How many there are.
@@ -77,7 +81,7 @@ pub enum IdentityError {
     #[error("it has no private key (a section that begins with BEGIN PRIVATE KEY)")]
     NoKey,
     /// The text has several private keys.
-    #[error("it has {found} private keys, and an identity has one")]
+    #[error("it has {found} private keys, but an identity has one")]
     TooManyKeys {
         /// How many there are.
         found: usize,
@@ -86,7 +90,9 @@ pub enum IdentityError {
     #[error("its private key cannot be used: {0}")]
     Key(String),
     /// The private key belongs to some other certificate.
-    #[error("its private key does not match its certificate; were two identities mixed?")]
+    #[error(
+        "its private key does not match its certificate; hint: check that both come from the same identity"
+    )]
     KeyMismatch,
     /// One of the certificates cannot be parsed.
     #[error("its {which} certificate cannot be parsed: {reason}")]
@@ -97,31 +103,33 @@ pub enum IdentityError {
         reason: String,
     },
     /// The certificate was issued by another authority.
-    #[error("its certificate was not issued by its CA certificate; were the files of two runs mixed?")]
+    #[error(
+        "its certificate was not issued by its CA certificate; hint: check that both come from the same run"
+    )]
     OtherAuthority,
     /// The certificate has expired.
-    #[error("its certificate expired {} ago; issue a new one", ago(*seconds))]
+    #[error("its certificate expired {} ago; hint: issue a new one with `windlass identities`", ago(*seconds))]
     Expired {
         /// For how many seconds it has been expired.
         seconds: u64,
     },
     /// The certificate is not valid yet.
-    #[error("its certificate is valid only in {} from now; is this machine's clock right?", ago(*seconds))]
+    #[error("its certificate only becomes valid in {}; hint: check this machine's clock", ago(*seconds))]
     NotYetValid {
         /// In how many seconds it begins to be valid.
         seconds: u64,
     },
     /// The certificate does not verify for another reason.
-    #[error("its certificate does not verify: {0}")]
+    #[error("its certificate could not be verified: {0}")]
     Unverified(String),
     /// The certificate does not name exactly one role.
-    #[error("its certificate names no role of a run (such as server-0.windlass) but {found}")]
+    #[error("its certificate names no role (such as server-0.windlass), but {found}")]
     NoRole {
         /// The names it has.
         found: String,
     },
     /// A certificate could not be made.
-    #[error("a certificate could not be made: {0}")]
+    #[error("could not create a certificate: {0}")]
     Issue(#[from] rcgen::Error),
 }
 
@@ -317,7 +325,9 @@ fn sections(text: &str) -> Result<Sections, IdentityError> {
 /// Describes an error without its raw lines. They may be parts of a key, and must not reach a log.
 fn pem_reason(error: pem::Error) -> String {
     match error {
-        pem::Error::MissingSectionEnd { .. } => "a section has no END line; was the file cut off?".to_owned(),
+        pem::Error::MissingSectionEnd { .. } => {
+            "a section has no END line, so the file may be truncated".to_owned()
+        }
         pem::Error::IllegalSectionStart { .. } => "a BEGIN line is malformed".to_owned(),
         pem::Error::Base64Decode(_) => "a section is not base64".to_owned(),
         _ => "it has no sections".to_owned(),
@@ -370,7 +380,7 @@ fn warn_if_open(path: &Path, metadata: &std::fs::Metadata) {
     use std::os::unix::fs::PermissionsExt;
     let mode = metadata.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
-        tracing::warn!(path = %path.display(), mode = format!("{mode:o}"), "others may read this identity file; chmod 600 it");
+        tracing::warn!(path = %path.display(), mode = format!("{mode:o}"), "other users can read this identity file; hint: run `chmod 600` on it");
     }
 }
 

@@ -52,7 +52,7 @@ impl Incoming {
         let within = limits.handshake;
         let done = match timeout(within, Self::handshake(inner, link, &limits)).await {
             Ok(done) => done.map(|connection| connection.on_lane(has_lane)),
-            Err(_) => Err(format!("it was not finished within {} s", within.as_secs_f64())),
+            Err(_) => Err(format!("it did not finish within {} s", within.as_secs_f64())),
         };
         done.map_err(|reason| {
             tracing::debug!(%address, reason, "a handshake failed");

@@ -21,7 +21,7 @@
 
 #[cfg(target_endian = "big")]
 compile_error!(
-    "Windlass sends floats as they lie in memory, in little-endian order; this target is big-endian"
+    "Windlass requires a little-endian target, because it sends floats in their in-memory representation"
 );
 
 mod address;

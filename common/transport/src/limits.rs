@@ -76,8 +76,8 @@ impl Default for Limits {
 pub enum LimitsError {
     /// The windows of all connections together may take more memory than allowed.
     #[error(
-        "{connections} connections with windows of {} MiB each could hold {} MiB, and the limit window_memory is {} MiB; \
-         lower receive_window, send_window or connections, or raise window_memory",
+        "{connections} connections with windows of {} MiB each could hold {} MiB, but window_memory is {} \
+         MiB; hint: lower receive_window, send_window or connections, or raise window_memory",
         per_connection / MIB, total / MIB, limit / MIB
     )]
     Memory {
@@ -91,7 +91,7 @@ pub enum LimitsError {
         limit: u64,
     },
     /// A stream's window is larger than that of its connection.
-    #[error("stream_window is {stream} bytes, more than receive_window with {connection}")]
+    #[error("stream_window ({stream} bytes) is larger than receive_window ({connection} bytes)")]
     StreamWindow {
         /// Bytes of a stream.
         stream: u64,
@@ -99,7 +99,7 @@ pub enum LimitsError {
         connection: u64,
     },
     /// A value is out of its range.
-    #[error("{name} is {found}, and must be from {least} to {most}")]
+    #[error("{name} is {found}, but must be from {least} to {most}")]
     Range {
         /// The field.
         name: &'static str,
@@ -165,17 +165,17 @@ mod tests {
     fn the_default_holds_and_each_contradiction_is_named() {
         Limits::default().check().unwrap();
         let cases = [
-            (Limits { connections: 0, ..Limits::default() }, "connections is 0, and must be from 1"),
+            (Limits { connections: 0, ..Limits::default() }, "connections is 0, but must be from 1"),
             (
                 Limits { connections: 129, ..Limits::default() },
-                "could hold 16512 MiB, and the limit window_memory is 16384",
+                "could hold 16512 MiB, but window_memory is 16384",
             ),
-            (Limits { mtu: 6_551, ..Limits::default() }, "mtu is 6551, and must be from 1200 to 6550"),
+            (Limits { mtu: 6_551, ..Limits::default() }, "mtu is 6551, but must be from 1200 to 6550"),
             (
                 Limits { local_mtu: 65_508, ..Limits::default() },
-                "local_mtu is 65508, and must be from 1200 to",
+                "local_mtu is 65508, but must be from 1200 to",
             ),
-            (Limits { stream_window: 128 * MIB, ..Limits::default() }, "more than receive_window"),
+            (Limits { stream_window: 128 * MIB, ..Limits::default() }, "larger than receive_window"),
             (Limits { send_window: 0, ..Limits::default() }, "send_window is 0"),
             (Limits { receive_window: u64::MAX, ..Limits::default() }, "receive_window is"),
             (Limits { idle: Duration::ZERO, ..Limits::default() }, "idle in milliseconds is 0"),

@@ -18,7 +18,7 @@ pub enum Role {
 
 /// A text that names no role.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("\"{0}\" is not a role: write server-N, worker-N or observer")]
+#[error("invalid role \"{0}\"; hint: use server-N, worker-N or observer")]
 pub struct RoleError(String);
 
 const DOMAIN: &str = ".windlass";
@@ -80,7 +80,7 @@ mod tests {
             ["", "server", "server-", "server-01", "server-+1", "worker-4294967296", "worker--1", "Observer"]
         {
             let error = text.parse::<Role>().unwrap_err();
-            assert!(error.to_string().contains("write server-N, worker-N or observer"), "{error}");
+            assert!(error.to_string().contains("use server-N, worker-N or observer"), "{error}");
         }
         assert_eq!(Role::of_dns_name("server-0.example"), None);
         assert_eq!(Role::of_dns_name("server-0"), None);

@@ -152,9 +152,9 @@ fn shows(effect: &Effect) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum Refused {
-    #[error("{shard} is in lineage {current} here; what comes from lineage {found} is refused")]
+    #[error("{shard} is in lineage {current}, so entries from lineage {found} are rejected")]
     Lineage { shard: ShardId, current: Lineage, found: Lineage },
-    #[error("number {expected} is missing; {found} has come")]
+    #[error("expected log entry {expected}, received {found}")]
     Gap { expected: u64, found: u64 },
     #[error(transparent)]
     Entry(#[from] ReplicationError),

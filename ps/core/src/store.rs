@@ -6,8 +6,9 @@
 //!
 //! If workers will ask for the next values, the same pass also encodes them as they are sent. Then nothing
 //! reads the values between two updates. If the updates run on different cores, the second one gets values
-//! from the other core several times as fast when that core has not read them again (docs/performance.md). In
-//! f32 values are sent as they are, and the pass only notes which of them have changed.
+//! from the other core several times as fast when that core has not read them again
+//! (docs/internals/optimization-notes.md). In f32 values are sent as they are, and the pass only notes which of
+//! them have changed.
 
 mod combined;
 mod encoding;

@@ -26,7 +26,7 @@ pub fn checkpoint_location(run_directory: &Path) -> Option<String> {
 /// # Errors
 /// If the place cannot hold checkpoints, or the run has some elsewhere and none there.
 pub fn claim_checkpoint_location(run_directory: &Path, name: &str, given: &str) -> anyhow::Result<String> {
-    let cannot = || format!("--checkpoints {given} cannot hold checkpoints");
+    let cannot = || format!("cannot store checkpoints in `--checkpoints {given}`");
     let place = absolute(given).with_context(cannot)?;
     let location = match checkpoint_location(run_directory) {
         Some(known) if known == place || above(&known) == place => known,
@@ -47,7 +47,7 @@ pub fn claim_checkpoint_location(run_directory: &Path, name: &str, given: &str) 
 /// # Errors
 /// If they cannot.
 pub fn check_checkpoint_location(given: &str) -> anyhow::Result<()> {
-    let cannot = || format!("--checkpoints {given} cannot hold checkpoints");
+    let cannot = || format!("cannot store checkpoints in `--checkpoints {given}`");
     let place = absolute(given).with_context(cannot)?;
     open(&place).and_then(|store| store.try_out()).with_context(cannot)
 }
@@ -56,7 +56,7 @@ pub fn check_checkpoint_location(given: &str) -> anyhow::Result<()> {
 fn absolute(given: &str) -> anyhow::Result<String> {
     let place = match given.contains("://") {
         true => given.to_owned(),
-        false => std::path::absolute(given)?.to_str().context("its path is no valid UTF-8")?.to_owned(),
+        false => std::path::absolute(given)?.to_str().context("the path is not valid UTF-8")?.to_owned(),
     };
     Ok(place.trim_end_matches('/').to_owned())
 }
@@ -79,7 +79,8 @@ fn of_begun(run_directory: &Path, known: Option<String>, place: &str) -> anyhow:
     let before = known.unwrap_or_else(|| run_directory.join(CHECKPOINTS).display().to_string());
     ensure!(
         !holds_some(&before).unwrap_or(false),
-        "--checkpoints {place} has no checkpoint of this run; move those in {before} there first, or leave out the flag"
+        "`--checkpoints {place}` has no checkpoint of this run; hint: move the checkpoints in {before} \
+         there first, or omit the flag"
     );
     Ok(None)
 }
@@ -155,7 +156,10 @@ mod tests {
         assert_eq!(claim(&old, &place("kept")).unwrap(), place("kept"));
         assert_eq!(claim(&old, &place("kept")).unwrap(), place("kept"));
         let refused = claim(&old, &place("empty")).unwrap_err().to_string();
-        assert!(refused.contains(&format!("move those in {} there first", place("kept"))), "{refused}");
+        assert!(
+            refused.contains(&format!("move the checkpoints in {} there first", place("kept"))),
+            "{refused}"
+        );
         fs::rename(place("kept"), place("moved")).unwrap();
         assert_eq!(claim(&old, &place("moved")).unwrap(), place("moved"));
         // One that has none yet may keep them anywhere.
@@ -174,7 +178,7 @@ mod tests {
         {
             let refused = format!("{:#}", refused.unwrap_err());
             assert!(
-                refused.starts_with(&format!("--checkpoints {notes} cannot hold checkpoints: ")),
+                refused.starts_with(&format!("cannot store checkpoints in `--checkpoints {notes}`: ")),
                 "{refused}"
             );
         }

@@ -31,11 +31,13 @@ pub(crate) fn find(store: &Arc<dyn Store>, plan: &Plan, lives: &RunState) -> any
     let next = next_number(store)?;
     let (found, skipped) = newest(store)?;
     for skipped in &skipped {
-        tracing::warn!(number = skipped.number, why = %skipped.why, "a damaged checkpoint is passed over");
+        tracing::warn!(number = skipped.number, why = %skipped.why, "skipping a corrupt checkpoint");
     }
     let damaged: Vec<String> = skipped
         .iter()
-        .map(|s| format!("checkpoint {} in {} is damaged and left alone: {}", s.number, store.place(), s.why))
+        .map(|s| {
+            format!("checkpoint {} in {} is corrupt and was skipped: {}", s.number, store.place(), s.why)
+        })
         .collect();
     let damaged = damaged.join("; ");
     let Some(checkpoint) = found else {
@@ -86,13 +88,13 @@ fn remembered(checkpoint: &Checkpoint, plan: &Plan) -> anyhow::Result<ManifestSt
     let of = || format!("checkpoint {number}");
     let before = Plan::parse(&manifest.plan).with_context(of)?.paced_as(plan);
     if let Some(what) = before.differs_in_training(plan) {
-        anyhow::bail!("checkpoint {number} is of another training than the plan: {what} differs");
+        anyhow::bail!("checkpoint {number} does not match the plan in {what}");
     }
     let layout = plan.layout()?;
     let variables: Vec<(&str, u64)> = layout.variables().iter().map(|v| (v.name.as_str(), v.len())).collect();
     manifest.fits(variables).with_context(of)?;
     let remembered: ManifestState = serde_json::from_value(manifest.state.clone()).with_context(of)?;
-    ensure!(!remembered.shards.is_empty(), "checkpoint {number} remembers no shard");
+    ensure!(!remembered.shards.is_empty(), "checkpoint {number} has no shard state");
     Ok(remembered)
 }
 
@@ -157,7 +159,8 @@ fn left(checkpoint: &Checkpoint, plan: &Plan, shard: ShardId) -> anyhow::Result<
     let found = checkpoint.left(&slices.collect::<Vec<_>>()).with_context(of)?;
     let mut residuals = Residuals::new();
     for (name, values) in found {
-        let whose = whose(&name).with_context(|| format!("{}: nobody's: {name}", of()))?;
+        let whose =
+            whose(&name).with_context(|| format!("{}: residual {name} belongs to no client", of()))?;
         residuals.insert(whose, Arc::new(values));
     }
     Ok(residuals)

@@ -63,7 +63,7 @@ enum Job {
 }
 
 /// The reason when too many jobs are waiting.
-const BUSY: &str = "those before it are still being written";
+const BUSY: &str = "earlier checkpoints are still being written";
 
 /// Hands checkpoints to the thread that writes them.
 #[derive(Clone)]
@@ -129,7 +129,7 @@ impl Work {
                 Job::Part { checkpoint, shard, image, done } => {
                     let part = match is_finite(&image) {
                         true => self.part(checkpoint, shard, &image).map_err(|e| e.to_string()),
-                        false => Err("some values are not finite: the training diverged".into()),
+                        false => Err("training diverged: some parameters are not finite".into()),
                     };
                     drop(image);
                     done(Report::Kept { checkpoint, part });
@@ -167,13 +167,13 @@ impl Work {
     fn manifest(&mut self, manifest: &Manifest, keep: usize, log: Option<&File>) -> Result<(), String> {
         // The log of the run must hold at least the pushes of the checkpoint.
         if let Some(log) = log {
-            log.sync_data().map_err(|e| format!("the log of the run could not be synced: {e}"))?;
+            log.sync_data().map_err(|e| format!("could not sync the event log: {e}"))?;
         }
         write_manifest(&*self.store, manifest).map_err(|e| e.to_string())?;
         self.pruner.written(manifest.number);
         // The checkpoint is complete all the same. Removing old ones is tried again with the next.
         if let Err(error) = self.pruner.prune(&self.store, keep, Some(manifest.number + 1)) {
-            tracing::warn!(%error, "old checkpoints could not be taken away");
+            tracing::warn!(%error, "could not delete old checkpoints");
         }
         Ok(())
     }

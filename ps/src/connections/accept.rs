@@ -102,7 +102,7 @@ async fn stream_task(connection: Connection, mut stream: (FrameSender, FrameRece
         Ok(Ok(Some(bytes))) => Header::decode(bytes),
         Ok(Ok(None)) | Err(_) => return,
         Ok(Err(error)) => {
-            tracing::warn!(%peer, %error, "a stream is given up");
+            tracing::warn!(%peer, %error, "closing a stream after an error");
             return;
         }
     };

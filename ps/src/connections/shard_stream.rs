@@ -234,7 +234,7 @@ async fn write(
         };
         for (body, payload) in frames {
             if let Err(error) = envelope.header(body).encode(&mut header) {
-                tracing::error!(%error, "an answer could not be written");
+                tracing::error!(%error, "could not encode a response");
                 return;
             }
             let sent = match (payload, ends.take()) {

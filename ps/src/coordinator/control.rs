@@ -165,7 +165,9 @@ impl Reader {
         let session = self.session;
         let copies: Result<Vec<Copy>, _> = copies.iter().map(|copy| serde_json::from_str(copy)).collect();
         let copies = copies.map_err(|error| {
-            SessionError::Refused(Reject::Malformed { reason: format!("of a copy: {error}") })
+            SessionError::Refused(Reject::Malformed {
+                reason: format!("invalid description of a shard copy: {error}"),
+            })
         })?;
         let seen = std::net::SocketAddr::new(self.connection.remote_address().ip(), port);
         let address = address.unwrap_or_else(|| seen.to_string());
@@ -209,7 +211,7 @@ async fn write(
     let mut header = AlignedVec::new();
     while let Some((envelope, body)) = queue.recv().await {
         if let Err(error) = envelope.header(body).encode(&mut header) {
-            tracing::error!(%error, "a message could not be written");
+            tracing::error!(%error, "could not encode a message");
             return;
         }
         if let Err(error) = sender.send(&header, []).await {

@@ -34,7 +34,7 @@ impl Counted {
         let tally = match tally.map(serde_json::from_value::<Tally>) {
             Some(Ok(tally)) => tally,
             Some(Err(error)) => {
-                tracing::warn!(%error, "the counts of the checkpoint cannot be read; they begin anew");
+                tracing::warn!(%error, "could not read the statistics in the checkpoint; counting restarts from zero");
                 Tally::new(plan)
             }
             None => Tally::new(plan),

@@ -63,7 +63,7 @@ impl Decisions {
             match serde_json::from_slice(line) {
                 Ok(line) => decided.take(line),
                 Err(error) => {
-                    let what = format!("{DECISIONS_FILE} is damaged at byte {sound}: {error}");
+                    let what = format!("{DECISIONS_FILE} is corrupt at byte {sound}: {error}");
                     return Err(io::Error::new(ErrorKind::InvalidData, what));
                 }
             }
@@ -122,7 +122,7 @@ fn lock(file: &File) -> io::Result<()> {
                 return Err(io::Error::new(ErrorKind::ResourceBusy, what));
             }
             Err(TryLockError::Error(error)) => {
-                tracing::warn!(%error, "this file system has no locks: see to it that there is one server 0 only");
+                tracing::warn!(%error, "this file system does not support locks; make sure that only one server 0 is running");
                 return Ok(());
             }
         }
@@ -206,6 +206,6 @@ mod tests {
         assert_eq!(Decisions::open(folder.path()).unwrap().1.lineage, Lineage(2));
         std::fs::write(&path, [b"{\"decision\":\n", &whole[..]].concat()).unwrap();
         let error = Decisions::open(folder.path()).unwrap_err().to_string();
-        assert!(error.contains("decisions.jsonl is damaged at byte 0"), "{error}");
+        assert!(error.contains("decisions.jsonl is corrupt at byte 0"), "{error}");
     }
 }

@@ -162,14 +162,14 @@ impl EventLog {
 
     /// Waits with the next attempt until there are as many lines more, since there may be no room for a copy.
     fn stay_long(&mut self, error: &io::Error) {
-        tracing::warn!(%error, "the log of the run stays long");
+        tracing::warn!(%error, "could not shorten the event log");
         self.pushes_max = shorten::most(self.pushes);
     }
 
     fn check(&mut self, result: io::Result<()>) {
         let Err(error) = result else { return };
         if self.failure.is_empty() {
-            tracing::error!(%error, file = EVENTS_FILE, "the log of the run is incomplete");
+            tracing::error!(%error, file = EVENTS_FILE, "the event log is incomplete");
         }
         self.failed = true;
         self.failure = format!("{EVENTS_FILE} cannot be written: {error}");

@@ -78,7 +78,7 @@ pub(crate) async fn tell(inputs: &Sender<Input>, mut input: Input) {
 /// The reason for closing all connections.
 pub(crate) fn in_words(keeps: bool) -> &'static str {
     match keeps {
-        true => "the run goes on from what the servers have",
-        false => "the run goes back to its last checkpoint",
+        true => "the run is failing over to the remaining replicas",
+        false => "the run is rolling back to its last checkpoint",
     }
 }

@@ -57,7 +57,7 @@ impl LineageStart {
                 decisions,
             });
         };
-        let run = run.context("its log of decisions names no run")?;
+        let run = run.context("its decision log names no run")?;
         // With another number of shards, the copies are of no use.
         let placed = placed.filter(|p| p.placement.len() == plan.cluster.shards() as usize);
         let (restore, counted) = match (resume, placed) {

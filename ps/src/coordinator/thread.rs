@@ -278,7 +278,7 @@ impl Thread {
                 self.handle(Event::Placed(written.map(|()| placed)));
             }
             Effect::Replicated { shard, standby } => {
-                tracing::info!(%shard, %standby, "the standby has all");
+                tracing::info!(%shard, %standby, "the standby is in sync");
                 self.log_event(LoggedEvent::Replicated { shard, server: standby });
             }
             Effect::Send { session, body } => self.send(session, body),
@@ -296,7 +296,7 @@ impl Thread {
                 // effect.
                 self.undecided.clear();
                 if let Err(error) = self.decisions.membership(clock::now(), membership, &members) {
-                    tracing::error!(%error, "a change of membership could not be made durable");
+                    tracing::error!(%error, "could not record a membership change");
                     self.undecided = format!("{DECISIONS_FILE} cannot be written: {error}");
                 }
                 let (members, incarnations) = members.iter().map(|m| (m.worker, m.incarnation)).unzip();
@@ -314,11 +314,11 @@ impl Thread {
             Effect::Checkpointed { number, failure } => {
                 self.log_event(match failure {
                     None => {
-                        tracing::info!(number, "a checkpoint is complete");
+                        tracing::info!(number, "checkpoint saved");
                         LoggedEvent::Checkpoint { number }
                     }
                     Some(reason) => {
-                        tracing::warn!(number, why = reason, "no checkpoint");
+                        tracing::warn!(number, why = reason, "checkpoint failed");
                         LoggedEvent::NoCheckpoint { number, reason }
                     }
                 });
@@ -326,11 +326,11 @@ impl Thread {
             Effect::RollBack { why, keeps } => {
                 match keeps {
                     true => {
-                        tracing::warn!(why, "the run goes on from what the other servers have");
+                        tracing::warn!(why, "failing over to the remaining replicas");
                         self.log_event(LoggedEvent::Interrupted { reason: why });
                     }
                     false => {
-                        tracing::warn!(why, "the run goes back to its last checkpoint");
+                        tracing::warn!(why, "rolling back to the last checkpoint");
                         self.log_event(LoggedEvent::RolledBack { reason: why });
                     }
                 }
@@ -375,7 +375,7 @@ impl Thread {
                 if stop != Stop::Completed
                     && let Err(error) = self.write_summary(&stop)
                 {
-                    tracing::error!(%error, "the summary could not be written");
+                    tracing::error!(%error, "could not write the summary");
                 }
                 self.log.flush();
                 self.log.take_shortened(true);
@@ -397,7 +397,7 @@ impl Thread {
             server => match self.core.session_of(server) {
                 Some(session) => self.send(session, Body::Order { shard, order }),
                 None => {
-                    tracing::error!(%shard, %server, "an order for a shard of a server that is not there")
+                    tracing::error!(%shard, %server, "dropping an order for a shard whose server is not connected")
                 }
             },
         }
@@ -407,7 +407,7 @@ impl Thread {
     fn place(&mut self, placed: &Placed) -> Result<(), String> {
         if let Err(error) = self.decisions.placed(clock::now(), placed) {
             let why = format!("{DECISIONS_FILE} cannot be written: {error}");
-            tracing::warn!("where the shards are is told to nobody yet: {why}");
+            tracing::warn!("the shard placement is on hold: {why}");
             return Err(why);
         }
         if placed.from.iter().any(Option::is_some) {
@@ -473,7 +473,7 @@ impl Thread {
         let parts = match parts {
             Ok(parts) => parts,
             Err(error) => {
-                let why = format!("a shard described its part in a way that cannot be read: {error}");
+                let why = format!("could not parse a shard's description of its checkpoint file: {error}");
                 self.handle(Event::CheckpointKept { number, kept: Err(why) });
                 return;
             }
@@ -522,8 +522,8 @@ impl Thread {
             incarnation: self.core.incarnation(worker),
         };
         if let Err(error) = outgoing.try_send((envelope, body)) {
-            tracing::warn!(peer = %connection.peer(), %error, "a connection is closed: its peer does not take messages");
-            connection.close(1, "messages were not taken");
+            tracing::warn!(peer = %connection.peer(), %error, "closing a connection whose peer is not reading messages");
+            connection.close(1, "messages were not read");
             self.sessions.remove(&session);
         }
     }

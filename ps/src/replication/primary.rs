@@ -65,10 +65,10 @@ async fn once(endpoint: &Endpoint, route: &Route, stream: u64, link: &ShardHandl
     }
     let done = tokio::select! {
         done = write(route.envelope, &mut sender, told) => {
-            done.and_then(|()| bail!("the shard tells it nothing more")).with_context(at)
+            done.and_then(|()| bail!("the shard has stopped replicating")).with_context(at)
         }
         gone = confirmations(receiver, link) => {
-            gone.and_then(|()| bail!("it has ended the stream")).with_context(at)
+            gone.and_then(|()| bail!("it closed the stream")).with_context(at)
         }
     };
     connection.close(0, "replication has ended");
@@ -84,7 +84,7 @@ async fn open(
     let Route { envelope, shard, standby, address, silence } = route;
     let connection = endpoint.connect_to(address, Role::Server(*standby), CONNECT).await?;
     let opened = timeout(CONNECT, connection.open_stream(Priority::Normal)).await;
-    let (mut sender, mut receiver) = opened.map_err(|_| anyhow!("it takes no stream"))??;
+    let (mut sender, mut receiver) = opened.map_err(|_| anyhow!("it did not accept a stream"))??;
     sender.set_patience(*silence);
     sender.leave_out_zeros();
     receiver.set_patience(*silence);
@@ -109,7 +109,7 @@ async fn write(
         };
         let (expected, found) =
             (log_entry.payload_bytes(), payload.iter().map(Bytes::len).sum::<usize>() as u64);
-        ensure!(expected == found, "{found} bytes were to go with what says that {expected} do");
+        ensure!(expected == found, "a log entry has a payload of {found} bytes, expected {expected}");
         envelope.header(Body::LogEntry { number, log_entry }).encode(&mut buffer)?;
         sender.send(&buffer, payload).await?;
     }
@@ -122,8 +122,8 @@ async fn confirmations(mut receiver: FrameReceiver, link: &ShardHandle) -> anyho
     while let Some(bytes) = receiver.header(HEADER_BYTES_MAX, &mut buffer).await? {
         match Header::decode(bytes)?.body {
             Body::Confirmed { number } => link.confirmed(number),
-            Body::Refused(reason) => bail!("it refuses to go on: {reason}"),
-            _ => bail!("it says what is not understood"),
+            Body::Refused(reason) => bail!("it rejected the replication log: {reason}"),
+            _ => bail!("it sent an unexpected message"),
         }
     }
     Ok(())

@@ -111,7 +111,7 @@ pub(crate) async fn serve(
     while let Some(bytes) = receiver.header(HEADER_BYTES_MAX, &mut buffer).await? {
         let mut header = Header::decode(bytes).map_err(|e| malformed(e.to_string()))?;
         let Body::LogEntry { log_entry: told, .. } = &mut header.body else {
-            return Err(malformed("a primary says nothing but what happens".into()));
+            return Err(malformed("expected a replication log entry from the primary".into()));
         };
         let floats = told_floats(&link, told, &mut receiver, &pool).await?;
         let take = || link.take(stream, header, floats);
@@ -121,7 +121,7 @@ pub(crate) async fn serve(
         let body = match taken {
             Ok(number) => Body::Confirmed { number },
             Err(refused) => {
-                tracing::warn!(%refused, "a standby is of no use any more");
+                tracing::warn!(%refused, "discarding a standby");
                 Body::Refused(Reject::Malformed { reason: refused.to_string() })
             }
         };
@@ -149,7 +149,7 @@ async fn told_floats(
     }
     let (found, most) = (told.payload_bytes() / 4, link.floats_max());
     if found > most {
-        return Err(malformed(format!("{found} floats, where the shard has {most} at most")));
+        return Err(malformed(format!("received {found} floats, but the shard has at most {most}")));
     }
     let mut floats = pool.take(found as usize);
     if !floats.is_empty() {

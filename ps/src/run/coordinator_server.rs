@@ -105,20 +105,20 @@ fn ensure_directory(options: &CoordinatorOptions<'_>) -> Result<(), Failure> {
     let (path, has_begun) = (options.run_directory.display(), decisions::has_begun(options.run_directory));
     if !options.resume && has_begun {
         let reason = anyhow!(
-            "{path} holds a run that was begun; go on with it by --resume, or name another --run-dir"
+            "{path} already contains a run; hint: pass `--resume` to resume it, or choose another \
+             `--run-dir`"
         );
         return Err(reason).or_exit(Exit::Usage);
     }
     if options.resume && !has_begun {
-        let reason =
-            anyhow!("{path} holds no run that could be gone on with; leave out --resume to begin one");
+        let reason = anyhow!("{path} contains no run to resume; hint: omit `--resume` to start a new run");
         return Err(reason).or_exit(Exit::Input);
     }
     Ok(())
 }
 
 fn cannot_begin(options: &CoordinatorOptions<'_>) -> String {
-    format!("could not begin the run in {}", options.run_directory.display())
+    format!("could not start the run in {}", options.run_directory.display())
 }
 
 /// Writes down how a lineage begins. If other processes wait for the run to go on, a full disk ends it only
@@ -138,7 +138,7 @@ async fn write_down(
         }
         tracing::warn!(
             lineage = start.lineage.0,
-            "the run waits to go on: {} cannot be written: {error}; trying again until {patience} s have passed",
+            "cannot resume yet: {} cannot be written: {error}; retrying for up to {patience} s",
             options.run_directory.join(DECISIONS_FILE).display()
         );
         tokio::select! {
@@ -223,7 +223,7 @@ async fn lineage(
     }
 
     let mut every = tokio::time::interval(METER_EVERY);
-    let gone = || LineageEnd::Stop(Stop::failed("the coordinator's thread is gone"));
+    let gone = || LineageEnd::Stop(Stop::failed("the coordinator thread has exited"));
     let end = loop {
         tokio::select! {
             Some(settled) = settled.recv() => {
@@ -244,14 +244,14 @@ async fn lineage(
             end = &mut end => break end.unwrap_or_else(|_| gone()),
             () = &mut process.interrupted, if !process.is_interrupted => {
                 process.is_interrupted = true;
-                let reason = "server 0 was told to end".into();
+                let reason = "server 0 was interrupted".into();
                 tell(&inputs, Input::Event(Event::ShutDown { reason })).await;
             }
             incoming = process.endpoint.accept() => match incoming {
                 Some(incoming) => {
                     incoming.spawn(|incoming| connection(incoming, Arc::clone(&shared)));
                 }
-                None => break LineageEnd::Stop(Stop::failed("the socket of server 0 is gone")),
+                None => break LineageEnd::Stop(Stop::failed("the socket of server 0 was closed")),
             },
             _ = every.tick() => tell(&inputs, measured(&shared.meters)).await,
         }
@@ -260,7 +260,7 @@ async fn lineage(
     if let LineageEnd::RollBack(counted) = &end {
         shared.connections.close(message::in_words(counted.is_some()));
         return Ok(match process.is_interrupted {
-            true => LineageEnd::Stop(Stop::failed("server 0 was told to end")),
+            true => LineageEnd::Stop(Stop::failed("server 0 was interrupted")),
             false => end,
         });
     }

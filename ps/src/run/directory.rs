@@ -42,10 +42,10 @@ impl RunDirectory {
         let model = path.join(MODEL_FILE);
         anyhow::ensure!(
             !model.exists(),
-            "{} holds a finished run; name another directory with --run-dir",
+            "{} contains a finished run; hint: choose another `--run-dir`",
             path.display()
         );
-        create_directory(path).with_context(|| format!("could not make {}", path.display()))?;
+        create_directory(path).with_context(|| format!("could not create {}", path.display()))?;
         let directory = Self(path.to_owned());
         directory.write(PLAN_FILE, plan.to_text().as_bytes())?;
         Ok(directory)

@@ -209,7 +209,11 @@ fn shard_of(
                 Some(IdleShard::Standby(standby)) => standby.into_full(),
                 None => None,
             };
-            let missing = || anyhow::anyhow!("the coordinator goes on with a copy of {id} that is not here");
+            let missing = || {
+                anyhow::anyhow!(
+                    "the coordinator is resuming from a copy of {id} that this server does not have"
+                )
+            };
             let shard = shard.ok_or_else(missing).or_exit(Exit::Run)?;
             let logged = logged.get(id.index()).copied().unwrap_or_default();
             Ok(shard.into_lineage(lineage, logged, early))

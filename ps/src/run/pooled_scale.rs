@@ -52,20 +52,20 @@ pub(crate) async fn pooled(
                     let (text, tell, guests) = (text.clone(), tell.clone(), Arc::clone(&guests));
                     incoming.spawn(|incoming| ask(incoming, text, tell, guests));
                 }
-                None => return failed(Exit::Network, "the socket of server 0 is gone".into()),
+                None => return failed(Exit::Network, "the socket of server 0 was closed".into()),
             },
             Some((worker, moments)) = told.recv() => {
-                tracing::info!(%worker, examples = moments.examples, "sums over an owner's features");
+                tracing::info!(%worker, examples = moments.examples, "received the feature statistics of a data owner");
                 found.insert(worker, moments);
             }
             () = sleep_until(deadline) => {
                 return failed(Exit::Run, format!("{} did not join within {within} s", missing(&found)));
             }
-            () = &mut *interrupted => return failed(Exit::Interrupted, "server 0 was told to end".into()),
+            () = &mut *interrupted => return failed(Exit::Interrupted, "server 0 was interrupted".into()),
         }
     }
     plan.data.schema.pool(found.into_values().map(|m| (m.examples, m.sums, m.squares)));
-    guests.close("the plan is complete now");
+    guests.close("the plan is complete");
     Ok(plan)
 }
 
@@ -93,7 +93,7 @@ async fn ask(
             }
         }
     };
-    let missing = "the scale of the features of all owners";
+    let missing = "computed the feature scale over all data owners";
     let telling = async {
         while send(&mut sender, Body::NotYet { missing: missing.into() }).await {
             sleep(NOTICE).await;

@@ -83,7 +83,7 @@ pub(crate) async fn hold_shards(
         match (lineage(&mut server, within).await, &mut lost) {
             (Ok(End::Stop(stop)), _) => return Ok(stop),
             (Ok(End::Lost(why, wait)), _) => {
-                tracing::warn!(%why, "joining again");
+                tracing::warn!(%why, "rejoining");
                 within = wait.max(connect);
                 lost = Some((Instant::now(), why));
             }
@@ -121,19 +121,19 @@ async fn lineage(server: &mut ShardServer<'_>, within: Duration) -> Result<End, 
     let connection = tokio::select! {
         connection = connecting => connection.or_exit(Exit::Network)?,
         () = &mut process.interrupted => {
-            return Ok(End::Stop(Stop::failed(format!("{id} was told to end"))));
+            return Ok(End::Stop(Stop::failed(format!("{id} was interrupted"))));
         }
     };
     let silent = || {
         let silence = silence.as_secs_f64();
-        anyhow::anyhow!("the coordinator at {address} has said nothing for {silence} s")
+        anyhow::anyhow!("the coordinator at {address} has not responded for {silence} s")
     };
     // If the run is changing its lineage, the coordinator closes the connection, and the server joins again.
     // If the coordinator is silent, the server gives up.
     let introduced = tokio::select! {
         introduced = introduce(&connection, introduction, silence) => introduced,
         () = &mut process.interrupted => {
-            return Ok(End::Stop(Stop::failed(format!("{id} was told to end"))));
+            return Ok(End::Stop(Stop::failed(format!("{id} was interrupted"))));
         }
     };
     let Some(introduced) = introduced else { return Err(silent()).or_exit(Exit::Network) };
@@ -147,7 +147,8 @@ async fn lineage(server: &mut ShardServer<'_>, within: Duration) -> Result<End, 
             let plan = Plan::parse(&welcome.plan).or_exit(Exit::Input)?;
             if plan.hash() != welcome.plan_hash {
                 let reason = anyhow::anyhow!(
-                    "this program reads the plan differently from the coordinator; use one build"
+                    "this server and the coordinator interpret the plan differently; hint: install the same \
+                     version of Windlass on all nodes"
                 );
                 return Err(reason).or_exit(Exit::Run);
             }
@@ -228,10 +229,10 @@ async fn lineage(server: &mut ShardServer<'_>, within: Duration) -> Result<End, 
                 Some(incoming) => {
                     incoming.spawn(|incoming| self::connection(incoming, Arc::clone(&shared)));
                 }
-                None => break failed(format!("the socket of {id} is gone")),
+                None => break failed(format!("the socket of {id} was closed")),
             },
             () = &mut ending, if shut_down.is_none() => {
-                break failed(format!("{id} was told to end"));
+                break failed(format!("{id} was interrupted"));
             }
             () = &mut heard => break lost(silent().to_string()),
             written = &mut writer, if is_written => {
@@ -255,7 +256,7 @@ async fn lineage(server: &mut ShardServer<'_>, within: Duration) -> Result<End, 
                 Ok(Header { body: Body::Stop(stop), .. }) => break End::Stop(stop),
                 Ok(Header { body: Body::Refused(reason), .. }) => break failed(reason.to_string()),
                 Ok(other) => return Err(unexpected(&other)).or_exit(Exit::Run),
-                Err(gone) => break lost(format!("the coordinator at {address} is gone: {}", gone.error)),
+                Err(gone) => break lost(format!("lost the connection to the coordinator at {address}: {}", gone.error)),
             },
         }
     };
@@ -271,7 +272,7 @@ async fn lineage(server: &mut ShardServer<'_>, within: Duration) -> Result<End, 
     drop(outgoing);
     process.stop(&shared, matches!(end, End::Stop(Stop::Completed))).await;
     if let End::Lost(..) = end {
-        shared.connections.close("the coordinator is gone");
+        shared.connections.close("lost the connection to the coordinator");
     }
     Ok(end)
 }
@@ -307,7 +308,7 @@ async fn introduce(
     loop {
         match timeout(silence, next(&mut receiver, &mut buffer)).await.ok()? {
             Ok(Header { body: Body::NotYet { missing }, .. }) => {
-                tracing::info!(missing, "waiting for the run to begin");
+                tracing::info!(missing, "waiting for the run to start");
             }
             Ok(answer) => return Some(Ok((sender, receiver, answer))),
             Err(lost) => return Some(Err(lost)),
@@ -318,7 +319,7 @@ async fn introduce(
 fn unexpected(header: &Header) -> anyhow::Error {
     let body = format!("{:?}", header.body);
     anyhow::anyhow!(
-        "the coordinator sent what a server does not expect: {}",
+        "the coordinator sent an unexpected message: {}",
         body.chars().take(80).collect::<String>()
     )
 }

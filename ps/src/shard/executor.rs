@@ -245,8 +245,8 @@ impl ShardExecutor {
         let Some(ReplyQueue { answers, connection, .. }) = self.sessions.get(&session) else { return };
         if let Err(error) = answers.try_send(answer) {
             // A peer that does not read its answers is cut off, not waited for. It can connect and ask again.
-            tracing::warn!(peer = %connection.peer(), %error, "a connection is closed: its peer does not take answers");
-            connection.close(1, "answers were not taken");
+            tracing::warn!(peer = %connection.peer(), %error, "closing a connection whose peer is not reading responses");
+            connection.close(1, "responses were not read");
             self.sessions.remove(&session);
         }
     }

@@ -156,7 +156,7 @@ impl ShardHandle {
             Err(TrySendError::Full(input)) => {
                 tracing::warn!(
                     limit = REQUESTS_MAX + ORDERS_MAX,
-                    "a shard's queue is full; its sender waits"
+                    "the queue of a shard is full, so senders are blocked"
                 );
                 self.send(input);
             }

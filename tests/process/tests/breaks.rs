@@ -39,7 +39,7 @@ fn a_second_break_while_workers_join_again() {
     std::thread::sleep(MILLISECONDS(1700));
     run.cut(BEYOND_IDLE);
     for worker in ends_well(run).workers {
-        let times = worker.stderr.matches("joining again").count();
+        let times = worker.stderr.matches("rejoining").count();
         println!("joined again {times} times");
         assert!(times > 0, "{}", worker.stderr);
     }

@@ -216,8 +216,8 @@ fn a_codec_that_there_is_not_is_refused() {
     refused(&["--push-codec", "int3"], &["int3", "int8-stochastic", "topk:1%"]);
     refused(&["--push-codec", "topk:0"], &["share"]);
     let own = ["--push-codec", "factors", "--partition", "own", "--workers", "2", "--clients", "2"];
-    refused(&own, &["--push-codec is factors", "no example leaves its worker"]);
-    let possible = "f32, bf16, f16, int8, int4 and topk from 1.5625%, one of 64 values, are possible";
-    refused(&["--pull-codec", "sign"], &["--pull-codec is sign", possible]);
-    refused(&["--pull-codec", "topk:1%"], &["--pull-codec is topk:1%", possible]);
+    refused(&own, &["`--push-codec` cannot be factors", "factors reveal the examples"]);
+    let possible = "use f32, bf16, f16, int8, int4, or topk with at least 1.5625% (1 in 64 parameters)";
+    refused(&["--pull-codec", "sign"], &["`--pull-codec` cannot be sign", possible]);
+    refused(&["--pull-codec", "topk:1%"], &["`--pull-codec` cannot be topk:1%", possible]);
 }

@@ -12,7 +12,7 @@ fn a_place_that_cannot_be_written_is_refused_at_the_start_and_said_later() {
     fs::write(&place, "in the way of a folder").unwrap();
     let sync = SYNC.replace("--passes 0.5", "");
     let flags = format!("{sync} --passes 1.5 --checkpoint-every 1s --checkpoints {}", text(&place));
-    train(&run, &flags).end(WITHIN).failed(2, &["place cannot hold checkpoints"]);
+    train(&run, &flags).end(WITHIN).failed(2, &["cannot store checkpoints in"]);
     assert!(!run.exists(), "the same command can be given again");
     fs::remove_file(&place).unwrap();
     let running = train(&run, &flags);
@@ -30,7 +30,7 @@ fn a_place_that_cannot_be_written_is_refused_at_the_start_and_said_later() {
     now().well();
     start("windlass", &["checkpoint", "verify", text(&run)], folder.path()).end(WITHIN).well();
     let ended = running.end(WITHIN).well();
-    assert_eq!(ended.stderr.matches("could not be kept").count(), 1, "{}", ended.stderr);
+    assert_eq!(ended.stderr.matches("could not save checkpoint").count(), 1, "{}", ended.stderr);
 }
 
 /// Trains on a disk of 4 MB that gets full, and makes room when the trained model waits for it.
@@ -59,9 +59,7 @@ fn a_trained_model_waits_for_room() {
     let said = fs::read_to_string(folder.path().join("said"))
         .unwrap_or_else(|_| panic!("could not mount a tmpfs, which needs root: {}", ended.stderr));
     assert_eq!(ended.code, Some(0), "{said}{}", ended.stderr);
-    for word in
-        ["events.jsonl cannot be written: No space left", "the trained model waits until it can be written"]
-    {
+    for word in ["events.jsonl cannot be written: No space left", "the trained model cannot be saved yet"] {
         assert!(said.contains(word), "{word:?} is not in\n{said}");
     }
     let summary = fs::read_to_string(folder.path().join("summary.json")).unwrap();

@@ -143,7 +143,7 @@ fn a_host_is_cut_off() {
     let mut cluster = Cluster::start(2, 3, &format!("--mode sync --passes 0.06 {SLOW}"));
     pushes(&cluster.run(), 30);
     cluster.hosts.cut(1);
-    until("it is named", || cluster.top().contains("look whether server 1 at 10.78.0.2").then_some(()));
+    until("it is named", || cluster.top().contains("check whether server 1 at 10.78.0.2").then_some(()));
     until("it is given up", || (count_of("rolled back", &log(&cluster.run())) == 1).then_some(()));
     until("it is missing", || cluster.top().contains("waiting for server 1").then_some(()));
     cluster.hosts.join(1);
@@ -178,7 +178,7 @@ fn a_worker_stays_away() {
     pushes(&cluster.run(), 30);
     cluster.workers.remove(1).kill();
     let server = cluster.servers.remove(0).end(WITHIN);
-    server.failed(5, &["worker 1 was lost", "did not come back within 2 s"]);
+    server.failed(5, &["worker 1 was lost", "did not rejoin within 2 s"]);
 }
 
 #[test]
@@ -203,7 +203,7 @@ fn a_standby_that_cannot_be_filled_is_named() {
     pushes(&cluster.run(), 20);
     let said = until("the standby is named", || {
         let said = cluster.top();
-        said.contains("The standby of shard 1 has not been filled").then_some(said)
+        said.contains("The standby of shard 1 has failed to sync").then_some(said)
     });
     assert!(said.contains("10.78.0.99:7171"), "{said}");
 }

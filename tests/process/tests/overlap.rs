@@ -87,7 +87,7 @@ fn so_it_does_over_a_network_that_breaks_in_the_middle() {
         let broken = broken.finish();
         for worker in 0..2 {
             let log = &broken.workers[worker].stderr;
-            assert!(log.matches("joining again").count() >= 2, "{log}");
+            assert!(log.matches("rejoining").count() >= 2, "{log}");
             assert!(said(&broken, worker, "in_parts") > 5, "{log}");
             println!("worker {worker} gave up {} gradients", said(&broken, worker, "given_up"));
         }

@@ -163,7 +163,7 @@ fn who_is_killed_before_its_standby_has_all_costs_a_checkpoint() {
     in_time(&run, "it goes back", || {
         lines(&run).into_iter().find(|line| line["event"] == "rolled back").map(|line| {
             let reason = line["reason"].as_str().unwrap();
-            assert!(reason.contains("no server has all of shard 0, shard 1"), "{reason}");
+            assert!(reason.contains("no server has a complete copy of shard 0, shard 1"), "{reason}");
         })
     });
     running.end(WITHIN).well();
@@ -178,7 +178,7 @@ fn who_is_killed_before_its_standby_has_all_costs_a_checkpoint() {
     send(second, Signal::KILL);
     let ended = running.end(WITHIN);
     assert_ne!(ended.code, Some(0));
-    assert!(ended.stderr.contains("no server has all of shard 0, shard 1"), "{}", ended.stderr);
+    assert!(ended.stderr.contains("no server has a complete copy of shard 0, shard 1"), "{}", ended.stderr);
 }
 
 #[test]
@@ -189,7 +189,7 @@ fn a_server_is_emptied_while_the_training_goes_on() {
     let running = train(&run, &format!("{flags} --push-codec bf16 --passes 2"));
     in_time(&run, "standbys that have all", || (count(&lines(&run), "replicated") == 3).then_some(()));
     let drain = |server| start("windlass", &["drain", server, text(&run)], folder.path()).end(WITHIN);
-    drain("0").failed(5, &["it has the coordinator"]);
+    drain("0").failed(5, &["it runs the coordinator"]);
     drain("7").failed(2, &["has no server 7", "from 0 to 2"]);
     let drained = drain("2").well();
     assert!(drained.stdout.contains("server 2 is drained"), "{}", drained.stdout);

@@ -57,8 +57,8 @@ fn a_stopped_worker_is_shown_as_silent_and_blocking_until_it_continues() {
     waiters.dedup();
     assert_eq!(waiters, [0, 2]);
     let advice = silent["advice"][0].as_str().unwrap();
-    assert!(advice.starts_with("Worker 1 has been silent for "), "{advice}");
-    assert!(advice.contains("Worker 0 and worker 2 wait for it."), "{advice}");
+    assert!(advice.starts_with("Worker 1 has not responded for "), "{advice}");
+    assert!(advice.contains("Worker 0 and worker 2 are waiting for it."), "{advice}");
     assert!(silent["waiting"].as_str().unwrap().starts_with("waiting for worker 1 ("), "{silent}");
     send(worker, Signal::CONT);
     until("worker 1 continues and no problem is reported", || {
@@ -87,7 +87,7 @@ fn a_killed_worker_is_shown_as_dead_and_an_elastic_run_completes() {
     assert_eq!(dead["workers"][2]["member"], false, "{dead}");
     let advice = dead["advice"][0].as_str().unwrap();
     assert!(advice.starts_with("Worker 2 is dead (") && advice.contains("SIGKILL"), "{advice}");
-    assert!(advice.contains("the training goes on without it"), "{advice}");
+    assert!(advice.contains("continues without it"), "{advice}");
     running.end(RUN_TIMEOUT).well();
     let watched = watching.end(COMMAND_TIMEOUT).well();
     assert!(watched.stdout.contains("\nWorker 2 is dead ("), "{}", watched.stdout);

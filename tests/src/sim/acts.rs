@@ -67,7 +67,7 @@ impl World<'_> {
             Effect::Membership { worker, what } => {
                 self.progress_at = self.now;
                 self.log.note(self.now, || format!("{worker} {what}"));
-                for kind in ["dead", "silent", "left before", "is heard again"] {
+                for kind in ["dead", "silent", "left before", "is responding again"] {
                     if what.starts_with(kind) {
                         self.counts.add(kind, 1);
                     }

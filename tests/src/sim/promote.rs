@@ -262,7 +262,7 @@ impl World<'_> {
         }
         self.counts.add("copies given up", 1);
         // A round that is closed with no push is closed before all shards have heard of the one before.
-        let is_apart = why.contains("too far apart");
+        let is_apart = why.contains("too many steps apart");
         assert!(self.is_endangered || is_apart, "copies are given up, and nothing was lost: {why}");
     }
 

@@ -11,15 +11,18 @@ const LAYERS_MAX: usize = 64;
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum ModelError {
-    #[error("unknown model {name}; known are softmax, 2nn, cnn and mlp:IN-HIDDEN-...-OUT")]
+    #[error("unknown model {name}; hint: use softmax, 2nn, cnn or mlp:IN-HIDDEN-...-OUT")]
     Unknown { name: String },
     #[error(
-        "model {name}: {found:?} is not a size; mlp takes whole numbers from 1, as in mlp:784-300-100-10"
+        "model {name}: invalid layer size {found:?}; hint: use positive integers, as in mlp:784-300-100-10"
     )]
     Size { name: String, found: String },
-    #[error("model {name} has {found} size; mlp takes at least features and classes, as in mlp:784-10")]
+    #[error(
+        "model {name} has {found} size; hint: specify at least the numbers of features and classes, as in \
+         mlp:784-10"
+    )]
     TooFew { name: String, found: usize },
-    #[error("model {name} has {found} layers; at most {LAYERS_MAX} are possible")]
+    #[error("model {name} has {found} layers, over the limit of {LAYERS_MAX}")]
     TooManyLayers { name: String, found: usize },
     #[error("model {name} has more than {VALUES_MAX} parameters")]
     TooLarge { name: String },
@@ -96,16 +99,16 @@ mod tests {
         let error = |name: &str| by_name(name).unwrap_err().to_string();
         assert_eq!(
             error("resnet"),
-            "unknown model resnet; known are softmax, 2nn, cnn and mlp:IN-HIDDEN-...-OUT"
+            "unknown model resnet; hint: use softmax, 2nn, cnn or mlp:IN-HIDDEN-...-OUT"
         );
-        assert!(error("").contains("known are"));
-        assert!(error("mlp:").contains("\"\" is not a size"));
-        assert!(error("mlp:784").contains("at least features and classes"));
-        assert!(error("mlp:784-0-10").contains("\"0\" is not a size"));
-        assert!(error("mlp:784--10").contains("\"\" is not a size"));
-        assert!(error("mlp:784-+3-10").contains("\"+3\" is not a size"));
+        assert!(error("").contains("hint: use softmax"));
+        assert!(error("mlp:").contains("invalid layer size \"\""));
+        assert!(error("mlp:784").contains("at least the numbers of features and classes"));
+        assert!(error("mlp:784-0-10").contains("invalid layer size \"0\""));
+        assert!(error("mlp:784--10").contains("invalid layer size \"\""));
+        assert!(error("mlp:784-+3-10").contains("invalid layer size \"+3\""));
         assert!(error("mlp:784-ten").contains("\"ten\""));
-        assert!(error("mlp:99999999999999999999999-10").contains("is not a size"));
+        assert!(error("mlp:99999999999999999999999-10").contains("invalid layer size"));
         assert!(error("mlp:4000000000-4000000000").contains("more than 4294967296 parameters"));
         assert!(error("mlp:4000000000-4000000000-4000000000").contains("more than"));
         assert!(error(&format!("mlp:1{}", "-1".repeat(65))).contains("65 layers"));

@@ -1,7 +1,7 @@
 //! Reads two matrices side by side in a loop, after a single check that all of it is there.
 //!
 //! A turn of the loop is a dozen multiply-adds. A check in each turn takes as long as three of them, and
-//! registers that the sums need (docs/performance.md).
+//! registers that the sums need (docs/internals/optimization-notes.md).
 
 #![allow(unsafe_code, reason = "a check in each turn takes up to a quarter of a product's time")]
 

@@ -301,7 +301,7 @@ async fn welcome(
         let envelope = header.envelope();
         match header.body {
             Body::Welcome(welcome) => return Ok((envelope, welcome)),
-            Body::NotYet { missing } => tracing::info!(missing, "waiting for the run to begin"),
+            Body::NotYet { missing } => tracing::info!(missing, "waiting for the run to start"),
             Body::DescribeData { plan } => return Err(ClientError::AskedForData { plan }),
             Body::Refused(reason) => return Err(ClientError::Rejected(reason)),
             Body::Stop(stop) => return Err(ClientError::ended(&stop)),
@@ -353,7 +353,7 @@ async fn listen(
                     continue;
                 }
                 other => {
-                    CoordinatorMessage::Lost(format!("it sent what is not understood: {}", brief(&other)))
+                    CoordinatorMessage::Lost(format!("it sent an unexpected message: {}", brief(&other)))
                 }
             },
             Err(ClientError::Silent { after, .. }) => CoordinatorMessage::Silent(after),

@@ -13,41 +13,47 @@ use windlass_transport::{FrameError, Role, TransportError};
 pub enum ClientError {
     #[error(transparent)]
     Transport(#[from] TransportError),
-    #[error("the connection to {server} is gone: {source}")]
+    #[error("lost the connection to {server}: {source}")]
     Lost { server: String, source: FrameError },
-    #[error("the coordinator is gone: {0}")]
+    #[error("lost the connection to the coordinator: {0}")]
     Gone(String),
-    #[error("{who} has said nothing for {} s", after.as_secs_f64())]
+    #[error("{who} has not responded for {} s", after.as_secs_f64())]
     Silent { who: String, after: Duration },
-    #[error("{who} has taken nothing of what was sent to it for {} s", after.as_secs_f64())]
+    #[error("{who} has not read any data for {} s", after.as_secs_f64())]
     NotTaken { who: String, after: Duration },
-    #[error("the request was refused: {0}")]
+    #[error("the request was rejected: {0}")]
     Rejected(Reject),
-    #[error("this worker takes no part any more: {0}")]
+    #[error("this worker was removed from the run: {0}")]
     GivenUp(Reject),
     #[error("the run has ended: {0}")]
     Ended(String),
-    #[error("the plan that the coordinator sent cannot be used: {0}")]
+    #[error("the coordinator sent an unusable plan: {0}")]
     Plan(#[from] PlanError),
-    #[error("told to end")]
+    #[error("interrupted")]
     Interrupted,
-    #[error("this process was forked from process {process}, which alone takes part in the run")]
+    #[error(
+        "this process was forked from process {process}, and only that process can use the connection to \
+         the run"
+    )]
     Forked { process: u32 },
-    #[error("the thread that moves the bytes could not be started: {0}")]
+    #[error("could not start the network thread: {0}")]
     Thread(std::io::Error),
-    #[error("this program reads the plan differently from the coordinator; both must be of one build")]
+    #[error(
+        "this worker and the coordinator interpret the plan differently; hint: install the same version of \
+         Windlass on all nodes"
+    )]
     PlanHash,
-    #[error("{who} sent what cannot be understood: {what}")]
+    #[error("{who} sent an invalid message: {what}")]
     Protocol { who: String, what: String },
-    #[error("this identity is that of {found}; {expected} is needed here")]
+    #[error("this identity is for {found}, but {expected} identity is required")]
     WrongRole { expected: &'static str, found: Role },
-    #[error("the buffer has {found} values, the model has {expected}")]
+    #[error("the buffer has {found} elements, but the model has {expected} parameters")]
     Length { expected: usize, found: usize },
-    #[error("variable {name} has {found} values, the plan says {expected}")]
+    #[error("variable {name} has {found} elements, but the plan specifies {expected}")]
     VariableLength { name: String, expected: usize, found: usize },
-    #[error("the coordinator asks for the scale of this worker's data first")]
+    #[error("the coordinator needs the feature statistics of this worker's data first")]
     AskedForData { plan: String },
-    #[error("the model has no variable {name}; it has {known}")]
+    #[error("the model has no variable {name}; its variables are {known}")]
     UnknownVariable { name: String, known: String },
 }
 

@@ -234,7 +234,7 @@ impl Client {
     ) -> BoxFuture<'a, Result<(), ClientError>> {
         Box::pin(async move {
             loop {
-                tracing::warn!(%error, "joining again");
+                tracing::warn!(%error, "rejoining");
                 *rejoins += 1;
                 let mut pause = pin!(tokio::time::sleep(REJOIN_PAUSE * *rejoins));
                 tokio::select! {
@@ -256,7 +256,7 @@ impl Client {
 
     async fn join_again(&mut self, effects: &mut Vec<Effect>) -> Result<(), ClientError> {
         for connection in &self.connections {
-            connection.close(0, "joining again");
+            connection.close(0, "rejoining");
         }
         let patience = self.options.patience;
         let mut within = self.options.connect_deadline;
@@ -271,7 +271,7 @@ impl Client {
         self.session =
             ControlStream::join(&self.endpoint, coordinator, joining(), within, patience, run_ends).await?;
         if self.session.envelope.run != run {
-            return Err(ClientError::Ended("another one has taken its place".into()));
+            return Err(ClientError::Ended("a different run is now at the coordinator's address".into()));
         }
         (self.connections, self.links) =
             connect(&self.endpoint, &self.session, &self.placement, within, patience.silence).await?;

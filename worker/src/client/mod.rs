@@ -154,10 +154,7 @@ impl Client {
     ) -> BoxFuture<'static, Result<Self, ClientError>> {
         Box::pin(async move {
             let Role::Worker(_) = options.identity.role() else {
-                return Err(ClientError::WrongRole {
-                    expected: "a worker's",
-                    found: options.identity.role(),
-                });
+                return Err(ClientError::WrongRole { expected: "a worker", found: options.identity.role() });
             };
             let endpoint = Endpoint::client(&options.identity, &Limits::default())?;
             let (within, patience) = (options.connect_deadline, options.patience);

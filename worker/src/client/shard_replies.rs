@@ -114,7 +114,7 @@ impl ShardReplies {
                 let expected = 4 * all as u64;
                 if payload_bytes != expected || !self.codecs.push.is_biased() {
                     let what =
-                        format!("{payload_bytes} bytes left out of the pushes of {client}, not {expected}");
+                        format!("the residual of {client} has {payload_bytes} bytes, expected {expected}");
                     return Err(ClientError::protocol(self.shard, what));
                 }
                 let mut values = vec![0.0; all];
@@ -200,11 +200,11 @@ impl ShardReplies {
     ) -> Result<(ValuesEncoding, Option<Version>), ClientError> {
         let found = values.parts.len();
         if whole && found != asked {
-            let what = format!("{found} slices of {asked} that were asked for");
+            let what = format!("{found} slices, but {asked} were requested");
             return Err(ClientError::protocol(self.shard, what));
         }
         if values.codec != self.asked {
-            let what = format!("values as {} where they are {} in this run", values.codec, self.asked);
+            let what = format!("parameters in codec {}, but this run uses {}", values.codec, self.asked);
             return Err(ClientError::protocol(self.shard, what));
         }
         let form = ValuesEncoding::of(values, asked, self.have);
@@ -218,7 +218,7 @@ impl ShardReplies {
     }
 
     fn not_asked_for(&self, part: &Part) -> ClientError {
-        let what = format!("slice {} with {} values, which was not asked for", part.slice, part.values);
+        let what = format!("slice {} with {} elements, which was not requested", part.slice, part.values);
         ClientError::protocol(self.shard, what)
     }
 
@@ -289,7 +289,7 @@ fn in_words(wait: &Wait) -> String {
         }
         Wait::Result { training } => {
             let names: Vec<String> = training.iter().map(ToString::to_string).collect();
-            format!("waiting for the result: {} still to do", names.join(", "))
+            format!("waiting for the final parameters; still training: {}", names.join(", "))
         }
     }
 }

@@ -27,7 +27,7 @@ impl ValuesEncoding {
             // All, or nothing where nothing has changed: those that are left out would be of another version
             // than the others.
             if found != asked && (found > 0 || behind != Some(0)) {
-                return Err(format!("{found} slices of {asked} that were asked for"));
+                return Err(format!("{found} slices, but {asked} were requested"));
             }
             let (whole, _) = Codec::F32.payload_bytes(slices.clone());
             form = match behind.filter(|_| values.payload_bytes < whole) {

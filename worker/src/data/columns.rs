@@ -97,8 +97,8 @@ pub(super) fn places(
     let is_feature = |&(place, name): &(usize, &String)| places[place] == Column::Unread && !name.is_empty();
     let (features, found): (Vec<usize>, Vec<&String>) = names.iter().enumerate().filter(is_feature).unzip();
     if features.is_empty() {
-        let what = "columns beside the labels";
-        let what = if group.is_some() { "columns beside the labels and the clients" } else { what };
+        let what = "columns besides the label";
+        let what = if group.is_some() { "columns besides the label and the client" } else { what };
         return Err(DataError::Empty { file: file.to_owned(), what });
     }
     let found = distinct(found.into_iter());

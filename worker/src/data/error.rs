@@ -9,32 +9,33 @@ use super::{BYTES_MAX, CLASSES_MAX, GROUPS_MAX};
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum DataError {
-    #[error("cannot open {}: {source}; data is a folder or a CSV file", path.display())]
+    #[error("cannot open {}: {source}; hint: `--data` takes a directory or a CSV file", path.display())]
     NoSuchPath { path: PathBuf, source: io::Error },
     #[error(
-        "no data in {}: neither IDX files (train-images-idx3-ubyte, train-labels-idx1-ubyte, t10k-images-idx3-ubyte \
-         and t10k-labels-idx1-ubyte, with or without .gz) nor train.csv and test.csv", folder.display()
+        "no data found in {}; hint: provide train.csv and test.csv, or the IDX files \
+         train-images-idx3-ubyte, train-labels-idx1-ubyte, t10k-images-idx3-ubyte and \
+         t10k-labels-idx1-ubyte, with or without .gz", folder.display()
     )]
     NothingFound { folder: PathBuf },
-    #[error("no {sought} in {}; the other files of the data set are there", folder.display())]
+    #[error("the dataset is incomplete: no {sought} in {}", folder.display())]
     Missing { sought: String, folder: PathBuf },
-    #[error("both {first} and {second} in {} could be the {role}; leave one data set per folder", folder.display())]
+    #[error("both {first} and {second} in {} could be the {role}; hint: keep one dataset per directory", folder.display())]
     Ambiguous { role: &'static str, first: String, second: String, folder: PathBuf },
     #[error("cannot read {}: {source}", file.display())]
     Read { file: PathBuf, source: io::Error },
-    #[error("{} is not a sound gzip file: {source}", file.display())]
+    #[error("{} is not a valid gzip file: {source}", file.display())]
     Gzip { file: PathBuf, source: io::Error },
-    #[error("{} starts with {found:#010x}; IDX {kind} start with {expected:#010x}", file.display())]
+    #[error("{} starts with {found:#010x}, but IDX {kind} start with {expected:#010x}", file.display())]
     Magic { file: PathBuf, kind: &'static str, found: u32, expected: u32 },
-    #[error("{} ends after {found} bytes; its header promises {expected}", file.display())]
+    #[error("{} ends after {found} bytes, but its header specifies {expected}", file.display())]
     Truncated { file: PathBuf, found: u64, expected: u64 },
-    #[error("{} goes on after the {expected} bytes that its header promises", file.display())]
+    #[error("{} is longer than the {expected} bytes that its header specifies", file.display())]
     Trailing { file: PathBuf, expected: u64 },
-    #[error("{} has {found} {what}; at most {limit} are possible", file.display())]
+    #[error("{} has {found} {what}, over the limit of {limit}", file.display())]
     TooMany { file: PathBuf, what: &'static str, found: u64, limit: u64 },
     #[error("{} has more than {BYTES_MAX} bytes", file.display())]
     TooLarge { file: PathBuf },
-    #[error("{} holds no {what}", file.display())]
+    #[error("{} contains no {what}", file.display())]
     Empty { file: PathBuf, what: &'static str },
     #[error(
         "{} has {images} images and {} has {labels} labels; there must be one label per image",
@@ -42,12 +43,13 @@ pub enum DataError {
     )]
     Counts { images_file: PathBuf, images: u64, labels_file: PathBuf, labels: u64 },
     #[error(
-        "{} has {found} features per example and {} has {expected}; training and test must agree",
+        "{} has {found} features per example and {} has {expected}; the training and test data must match",
         file.display(), train_file.display()
     )]
     FeatureCount { file: PathBuf, found: usize, train_file: PathBuf, expected: usize },
     #[error(
-        "{}: label {found} of example {example} (from 0) is out of range; the classes are 0 to {largest}",
+        "{}: label {found} of example {example} (counting from 0) is out of range; the classes are 0 to \
+         {largest}",
         file.display()
     )]
     LabelRange { file: PathBuf, example: usize, found: u32, largest: u32 },
@@ -58,21 +60,21 @@ pub enum DataError {
     #[error("{} line {line}: the label is empty", file.display())]
     NoLabel { file: PathBuf, line: u64 },
     #[error(
-        "{} line {line}: {found} is one label too many; at most {CLASSES_MAX} classes are possible (are these numbers \
-         to be predicted?)", file.display()
+        "{} line {line}: label {found} exceeds the limit of {CLASSES_MAX} classes; hint: built-in models \
+         only classify, so use a script for regression", file.display()
     )]
     TooManyClasses { file: PathBuf, line: u64, found: String },
-    #[error("{}: column {column} holds the labels, so it cannot say whose an example is", file.display())]
+    #[error("{}: column {column} holds the labels, so it cannot also identify clients", file.display())]
     GroupIsLabel { file: PathBuf, column: String },
     #[error("{} line {line}: column {column} is empty", file.display())]
     NoGroup { file: PathBuf, line: u64, column: String },
     #[error(
-        "{} line {line}: {found} is one distinct value of column {column} too many; at most {GROUPS_MAX} clients are \
-         possible", file.display()
+        "{} line {line}: value {found} of column {column} exceeds the limit of {GROUPS_MAX} clients", file.display()
     )]
     TooManyGroups { file: PathBuf, line: u64, column: String, found: String },
     #[error(
-        "{} holds IDX files, which have no column {column}; clients by a column need CSV files", folder.display()
+        "{} contains IDX files, which have no column {column}; hint: partitioning by a column requires CSV \
+         files", folder.display()
     )]
     NoColumns { folder: PathBuf, column: String },
     #[error("{} has no column {sought}; its columns are {found}", file.display())]
@@ -84,44 +86,44 @@ pub enum DataError {
     #[error("{} has no column {column}, which {whose} has", file.display())]
     MissingColumn { file: PathBuf, column: String, whose: String },
     #[error(
-        "{} line {line}, column {column}: {found:?} is not a finite number; correct it, or leave out the column with \
-         --drop-column {column:?}", file.display()
+        "{} line {line}, column {column}: {found:?} is not a finite number; hint: correct it, or drop the \
+         column with --drop-column {column:?}", file.display()
     )]
     Cell { file: PathBuf, line: u64, column: String, found: String },
     #[error(
-        "{} line {line}, column {column}: the value is missing; fill it in, take the column's mean with --missing mean, or \
-         leave out the column with --drop-column {column:?}", file.display()
+        "{} line {line}, column {column}: the value is missing; hint: fill it in, use the column's mean \
+         with --missing mean, or drop the column with --drop-column {column:?}", file.display()
     )]
     NoValue { file: PathBuf, line: u64, column: String },
     #[error(
-        "{} line {line}, column {column}: {found} and {other} in line {other_line} are written in different ways; write all \
-         numbers with a decimal point, or all with a decimal comma", file.display()
+        "{} line {line}, column {column}: {found} and {other} in line {other_line} use different number \
+         formats; hint: use either decimal points or decimal commas throughout the file", file.display()
     )]
     Contradiction { file: PathBuf, line: u64, column: String, found: String, other: String, other_line: u64 },
     #[error(
-        "{} line {line}: {found} could have thousands or decimals behind its separator, and no other number of the file \
-         decides; say it with --decimal point or --decimal comma", file.display()
+        "{} line {line}: {found} is ambiguous, because its separator could mark thousands or decimals; \
+         hint: pass --decimal point or --decimal comma", file.display()
     )]
     Undecided { file: PathBuf, line: u64, found: String },
-    #[error("{} line {line}: a quote that begins here is not closed on this line", file.display())]
+    #[error("{} line {line}: a quote is not closed on this line", file.display())]
     OpenQuote { file: PathBuf, line: u64 },
     #[error(
-        "{} is a workbook or an archive, not a text file; save the table as CSV, or unpack it", file.display()
+        "{} is a workbook or an archive, not a text file; hint: save the table as CSV, or unpack the archive", file.display()
     )]
     Workbook { file: PathBuf },
     #[error("{} is not a CSV file: {reason}", file.display())]
     Csv { file: PathBuf, reason: String },
-    #[error("{} has 1 example; at least 2 are needed to hold one out for the test", file.display())]
+    #[error("{} has 1 example, but at least 2 are needed to hold out a test set", file.display())]
     TooFewToHoldOut { file: PathBuf },
     #[error(
-        "{sought} examples cannot be held out for validation: {} has {found} training examples; {}",
+        "cannot hold out {sought} examples for validation: {} has {found} training examples; hint: {}",
         source_path.display(),
-        if *found < 2 { "at least 2 are needed".to_owned() } else { format!("1 to {} are possible", found - 1) }
+        if *found < 2 { "provide at least 2 training examples".to_owned() } else { format!("hold out 1 to {}", found - 1) }
     )]
     Validation { sought: u64, found: usize, source_path: PathBuf },
     #[error(
-        "model {model} takes {features} features and {classes} classes; the data in {} has {found_features} features \
-         and {found_classes} classes{}", source_path.display(),
+        "model {model} expects {features} features and {classes} classes, but the data in {} has \
+         {found_features} features and {found_classes} classes{}", source_path.display(),
         if found_names.is_empty() { String::new() } else { format!(" ({found_names})") }
     )]
     Fit {
@@ -133,7 +135,7 @@ pub enum DataError {
         found_classes: usize,
         found_names: String,
     },
-    #[error("a worker needs at least one example; none was dealt to {worker}")]
+    #[error("{worker} was assigned no examples, but needs at least one")]
     NoExamples { worker: windlass_common::ids::WorkerId },
 }
 

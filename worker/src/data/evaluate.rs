@@ -68,7 +68,8 @@ mod tests {
         assert!(check_fit("mlp:3-4", Input { features: 3, classes: 4 }, &data()).is_ok());
         let input = by_name("2nn").unwrap().input();
         let mut data = data();
-        let expected = "model 2nn takes 784 features and 10 classes; the data in some/folder has 3 features and 4 classes";
+        let expected = "model 2nn expects 784 features and 10 classes, but the data in some/folder has 3 features and \
+             4 classes";
         assert_eq!(check_fit("2nn", input, &data).unwrap_err().to_string(), expected);
         data.names.classes = ["a", "b", "c", "d"].map(str::to_owned).into();
         assert_eq!(

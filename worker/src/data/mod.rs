@@ -405,11 +405,11 @@ mod tests {
         let nothing = error(folder.path());
         assert!(nothing.contains("train-images-idx3-ubyte") && nothing.contains("train.csv"), "{nothing}");
         std::fs::write(folder.path().join("train.csv"), "a,label\n1,2\n").unwrap();
-        assert!(error(folder.path()).starts_with("no test.csv in "));
+        assert!(error(folder.path()).contains("no test.csv in "));
         std::fs::rename(folder.path().join("train.csv"), folder.path().join("test.csv")).unwrap();
-        assert!(error(folder.path()).starts_with("no train.csv in "));
+        assert!(error(folder.path()).contains("no train.csv in "));
         let columns =
             load_with_columns(Path::new(MNIST), LABEL_COLUMN, Some("writer")).unwrap_err().to_string();
-        assert!(columns.contains("mnist holds IDX files, which have no column writer; "), "{columns}");
+        assert!(columns.contains("mnist contains IDX files, which have no column writer; "), "{columns}");
     }
 }

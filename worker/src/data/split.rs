@@ -139,11 +139,14 @@ mod tests {
         let error = |held| data(10).hold_out_validation(held).unwrap_err().to_string();
         assert_eq!(
             error(10),
-            "10 examples cannot be held out for validation: some/folder has 10 training examples; 1 to 9 are possible"
+            "cannot hold out 10 examples for validation: some/folder has 10 training examples; hint: hold out 1 to 9"
         );
-        assert!(error(0).starts_with("0 examples cannot"));
+        assert!(error(0).starts_with("cannot hold out 0 examples"));
         let error = data(1).hold_out_validation(1).unwrap_err().to_string();
-        assert!(error.ends_with("has 1 training examples; at least 2 are needed"), "{error}");
+        assert!(
+            error.ends_with("has 1 training examples; hint: provide at least 2 training examples"),
+            "{error}"
+        );
         assert!(data(10).hold_out_validation(9).is_ok());
     }
 

@@ -126,6 +126,6 @@ mod tests {
     #[test]
     fn a_worker_without_examples_is_refused() {
         let error = ExampleStream::new(1, WorkerId(4), Vec::new()).unwrap_err().to_string();
-        assert_eq!(error, "a worker needs at least one example; none was dealt to worker 4");
+        assert_eq!(error, "worker 4 was assigned no examples, but needs at least one");
     }
 }

@@ -332,7 +332,7 @@ fn unequal(file: &Path, line: u64, found: usize, names: &[String]) -> DataError 
     let expected = names.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1);
     DataError::Csv {
         file: file.to_owned(),
-        reason: format!("line {line} has {found} cells, the header has {expected}"),
+        reason: format!("line {line} has {found} cells, but the header has {expected}"),
     }
 }
 

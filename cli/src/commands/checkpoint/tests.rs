@@ -100,7 +100,7 @@ fn list_shows_complete_corrupt_and_incomplete_checkpoints() {
     assert_eq!(words[..8], ["1", "2024-12-31", "23:59:59", "UTC", "0", "1,234,567", "1,000", "0"]);
     assert_eq!(words[8], "2");
     assert!(
-        lines[2].starts_with("         2  corrupt: checkpoint-00000002/manifest has the checksum "),
+        lines[2].starts_with("         2  corrupt: checkpoint-00000002/manifest has checksum "),
         "{text}"
     );
     assert_eq!(lines[3], "        12  incomplete: 2 files and no manifest");
@@ -154,7 +154,7 @@ fn verify_names_the_corrupt_file() {
     run.command(&["verify", "PLACE", "--number", "1"]).unwrap();
     let failure = run.command(&["verify", "PLACE", "--number", "2"]).unwrap_err();
     assert_eq!(failure.exit, Exit::Input);
-    assert!(failure.message().contains("checkpoint-00000002/shard-001.safetensors has the checksum "));
+    assert!(failure.message().contains("checkpoint-00000002/shard-001.safetensors has checksum "));
     let failure = run.command(&["verify", "PLACE"]).unwrap_err();
     assert!(failure.message().starts_with("1 of 3 checkpoints in "), "{}", failure.message());
     assert_eq!(failure.details.len(), 1);
@@ -173,11 +173,7 @@ fn verify_rejects_a_checkpoint_that_does_not_cover_the_model() {
     let run = Run::new(&[]);
     run.write(1, 3);
     let failure = run.command(&["verify", "PLACE"]).unwrap_err();
-    assert!(
-        failure.message().contains("nothing holds the values 3..4 of variable w"),
-        "{}",
-        failure.message()
-    );
+    assert!(failure.message().contains("elements 3..4 of variable w are missing"), "{}", failure.message());
 }
 
 #[test]

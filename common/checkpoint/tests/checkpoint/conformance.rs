@@ -168,7 +168,7 @@ fn a_bucket_that_is_not_there_is_named() {
         text(store.delete("a/b")),
         newest(&store).unwrap_err().to_string(),
     ] {
-        assert!(error.contains("there is no bucket gone-with-the-wind"), "{error}");
+        assert!(error.contains("bucket gone-with-the-wind does not exist"), "{error}");
     }
 }
 

@@ -116,18 +116,18 @@ fn the_line_before_the_manifest_is_taken_in_one_spelling_only() {
         words.join(" ")
     };
     let spellings = [
-        (with(2, "2"), "it is of format \"2\", this program knows format 1"),
-        (with(2, "01"), "it is of format \"01\""),
-        (with(3, &format!("+{}", words[3])), "its first line is not"),
-        (with(3, &format!("0{}", words[3])), "its first line is not"),
-        (with(3, "99999999999999999999"), "its first line is not"),
+        (with(2, "2"), "the manifest has format \"2\", but this version of Windlass reads format 1"),
+        (with(2, "01"), "the manifest has format \"01\""),
+        (with(3, &format!("+{}", words[3])), "the first line is not"),
+        (with(3, &format!("0{}", words[3])), "the first line is not"),
+        (with(3, "99999999999999999999"), "the first line is not"),
         (with(3, &u64::MAX.to_string()), "has"),
         (with(4, &words[4].to_uppercase()), "checksum"),
         (with(4, &format!("0{}", words[4])), "checksum"),
-        (format!("{head} "), "its first line is not"),
+        (format!("{head} "), "the first line is not"),
         (format!("{head}\r"), "checksum"),
-        (head.replacen(' ', "  ", 1), "its first line is not"),
-        (format!(" {head}"), "its first line is not"),
+        (head.replacen(' ', "  ", 1), "the first line is not"),
+        (format!(" {head}"), "the first line is not"),
     ];
     for (spelling, why) in spellings {
         store.put(&manifest_file(2), &[spelling.as_bytes(), body]).unwrap();
@@ -162,21 +162,21 @@ fn slices_that_do_not_fit_together_make_no_checkpoint() {
         let (found, skipped) = newest(&store).unwrap();
         assert!(found.is_none() && skipped[0].why.to_string().contains(why), "{:?}", skipped[0].why);
     };
-    refused(&|files| files[1].slices[0].start = 6, "nothing holds the values 5..6 of variable w");
-    refused(&|files| files[1].slices[0].start = 4, "two slices hold the values 4..5 of variable w");
-    refused(&|files| files[1].slices[0].start = 0, "two slices hold the values 0..3 of variable w");
-    refused(&|files| drop(files.remove(0)), "nothing holds the values 0..5 of variable w");
-    refused(&|files| files[0].slices[0].values = 0, "a slice of w has 0 values");
+    refused(&|files| files[1].slices[0].start = 6, "elements 5..6 of variable w are missing");
+    refused(&|files| files[1].slices[0].start = 4, "elements 4..5 of variable w are in two slices");
+    refused(&|files| files[1].slices[0].start = 0, "elements 0..3 of variable w are in two slices");
+    refused(&|files| drop(files.remove(0)), "elements 0..5 of variable w are missing");
+    refused(&|files| files[0].slices[0].values = 0, "a slice of w has 0 elements");
     refused(&|files| files[0].slices[0].values = u64::MAX, "w");
     refused(
         &|files| files[1].slices[0].start = u64::MAX,
-        "a slice of w has 3 values from 18446744073709551615",
+        "a slice of w has 3 elements starting at 18446744073709551615",
     );
-    refused(&|files| files[0].shard = 1, "the file of shard 1 is called");
+    refused(&|files| files[0].shard = 1, "the file of shard 1 is named");
     refused(&|files| files.push(files[0].clone()), "shard 0 has two files");
     refused(
         &|files| files[0].name = "../../etc/passwd".into(),
-        "right is checkpoint-00000001/shard-000.safetensors",
+        "expected checkpoint-00000001/shard-000.safetensors",
     );
 }
 
@@ -191,13 +191,13 @@ fn a_file_that_is_whole_but_holds_other_slices_is_noticed() {
     };
     let mut renamed = good.clone();
     renamed[1].slices[1].variable = "c".into();
-    noticed(renamed, "values/0/c is not there, right are 2 values of F32");
+    noticed(renamed, "values/0/c is missing, expected 2 F32 elements");
     let mut longer = good.clone();
     longer[1].slices[1].values = 3;
-    noticed(longer, "is [2] of F32, right are 3 values of F32");
+    noticed(longer, "has shape [2] and type F32, expected 3 F32 elements");
     let mut fewer = good.clone();
     fewer[1].slices.pop();
-    noticed(fewer, "of a slice that the manifest does not name");
+    noticed(fewer, "a slice that is not in the manifest");
     // Half of w with what Adam remembers, half without.
     let mut bare = good;
     let values = floats(1, "w", Kind::Values, 0, 5);
@@ -209,7 +209,7 @@ fn a_file_that_is_whole_but_holds_other_slices_is_noticed() {
         updates: 7,
     };
     bare[0] = windlass_checkpoint::write_shard(&*store, 1, 0, &[slice], &[]).unwrap();
-    noticed(bare, "the slice of w at 5 has the states");
+    noticed(bare, "the slice of w at 5 has the optimizer states");
 }
 
 #[test]
@@ -221,12 +221,12 @@ fn the_model_knows_what_the_slices_cannot() {
     assert_eq!(manifest.fits([("w", 8), ("b/scale", 2)]), Ok(()));
     let error =
         |variables: &[(&'static str, u64)]| manifest.fits(variables.iter().copied()).unwrap_err().to_string();
-    assert!(error(&[("w", 9), ("b/scale", 2)]).contains("nothing holds the values 8..9 of variable w"));
-    assert!(error(&[("w", 7), ("b/scale", 2)]).contains("variable w has 8 values, right are 7"));
-    assert!(error(&[("w", 8)]).contains("it holds a variable b/scale, which the model does not have"));
+    assert!(error(&[("w", 9), ("b/scale", 2)]).contains("elements 8..9 of variable w are missing"));
+    assert!(error(&[("w", 7), ("b/scale", 2)]).contains("variable w has 8 elements, expected 7"));
     assert!(
-        error(&[("w", 8), ("b/scale", 2), ("c", 1)]).contains("nothing holds the values 0..1 of variable c")
+        error(&[("w", 8)]).contains("the checkpoint has a variable b/scale that the model does not have")
     );
+    assert!(error(&[("w", 8), ("b/scale", 2), ("c", 1)]).contains("elements 0..1 of variable c are missing"));
 }
 
 #[test]
@@ -245,7 +245,7 @@ fn what_a_checkpoint_does_not_hold_is_an_error() {
     assert_eq!(error("w", Kind::Values, 6), gap("w", 8, 9));
     assert_eq!(error("v", Kind::Values, 0), gap("v", 0, 3));
     assert_eq!(error("w", Kind::Values, u64::MAX), gap("w", u64::MAX, u64::MAX));
-    assert!(error("w", Kind::State("velocity"), 0).to_string().contains("state/velocity/0/w is not there"));
+    assert!(error("w", Kind::State("velocity"), 0).to_string().contains("state/velocity/0/w is missing"));
     assert_eq!(checkpoint.read("w", Kind::State(STATES[0]), 8, &mut []), Ok(0));
 }
 

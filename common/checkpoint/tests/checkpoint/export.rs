@@ -63,8 +63,8 @@ fn what_cannot_be_exported_leaves_no_file() {
         Err(ExportError::Damage(damage)) => damage.to_string(),
         other => panic!("{other:?}"),
     };
-    assert!(failed([("w", &[9]), SHAPES[1]]).contains("nothing holds the values 8..9 of variable w"));
-    assert!(failed([("w", &[7]), SHAPES[1]]).contains("variable w has 8 values, right are 7"));
+    assert!(failed([("w", &[9]), SHAPES[1]]).contains("elements 8..9 of variable w are missing"));
+    assert!(failed([("w", &[7]), SHAPES[1]]).contains("variable w has 8 elements, expected 7"));
     assert!(failed([("w", &[u64::MAX, 2]), SHAPES[1]]).contains("cannot have the shape"));
     assert!(failed([("v", &[8]), SHAPES[1]]).contains("variable v"));
     store.tamper(&shard_file(3, 1), |bytes| bytes[200] ^= 1);

@@ -72,7 +72,7 @@ fn those_that_are_passed_over_are_named_the_newest_first() {
     assert_eq!(skipped, [Skipped { number: 4, why: cut.clone() }, Skipped { number: 3, why: missing }]);
     assert_eq!(
         cut.to_string(),
-        format!("checkpoint-00000004/shard-000.safetensors has 100 bytes, right are {length}")
+        format!("checkpoint-00000004/shard-000.safetensors has 100 bytes, expected {length}")
     );
 }
 

@@ -168,5 +168,5 @@ fn a_scale_or_byte_that_nobody_writes_is_an_error() {
         assert_eq!(decode(&bytes, &mut out), Err(CodecError::Code { index }));
     }
     let error = decode(&bytes[1..], &mut out).unwrap_err().to_string();
-    assert_eq!(error, "130 values as int8 take 142 bytes; there are 141");
+    assert_eq!(error, "expected 142 bytes for 130 elements in int8, found 141");
 }

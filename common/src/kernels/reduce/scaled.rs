@@ -149,10 +149,10 @@ mod tests {
         assert_eq!(mean(&[], 1.0), Err(ReduceError::Empty));
         for divisor in [0.0, -1.0, f32::INFINITY, f32::NAN] {
             let error = mean(&[(vec![1.0], 1.0)], divisor).unwrap_err();
-            assert!(error.to_string().contains("a positive number"), "{error}");
+            assert!(error.to_string().contains("must be positive"), "{error}");
         }
         let error = mean(&[(vec![1.0; 3], 1.0), (vec![1.0; 2], 1.0)], 1.0).unwrap_err();
-        assert_eq!(error.to_string(), "contribution 1 has 2 values, the mean has 3");
+        assert_eq!(error.to_string(), "contribution 1 has 2 elements, expected 3");
         let mut untouched = [5.0; 2];
         assert!(scaled_mean([Scaled { values: &[1.0; 3], scale: 1.0 }], 1.0, &mut untouched).is_err());
         assert!(scaled_mean([Scaled { values: &[1.0; 2], scale: 1.0 }], 0.0, &mut untouched).is_err());

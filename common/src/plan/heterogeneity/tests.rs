@@ -98,7 +98,7 @@ fn flags_are_read_and_written() {
 fn what_cannot_be_meant_gets_a_sentence() {
     let time = |text: &str| text.parse::<StepTime>().unwrap_err();
     for text in ["", "20ms", "const", "const:20ms:1", "lognormal:20ms", "uniform:20ms"] {
-        assert!(time(text).contains("write const:20ms, exp:20ms or lognormal:20ms:0.5"), "{text}");
+        assert!(time(text).contains("use const:20ms, exp:20ms or lognormal:20ms:0.5"), "{text}");
     }
     for text in ["const:20", "const:1.5us", "exp:-1ms", "exp:0ms", "exp:ms", "const:99999999999999999s"] {
         assert!(time(text).starts_with("invalid duration"), "{text}");
@@ -109,7 +109,7 @@ fn what_cannot_be_meant_gets_a_sentence() {
     }
     assert!("rotate:0".parse::<SlowPattern>().unwrap_err().contains("at least 1 step"));
     for text in ["rotate", "rotate:x", "sometimes", "permanent:1"] {
-        assert!(text.parse::<SlowPattern>().unwrap_err().contains("permanent, or rotate:5"), "{text}");
+        assert!(text.parse::<SlowPattern>().unwrap_err().contains("permanent or rotate:5"), "{text}");
     }
     for text in ["100", "100mb", "1.5gbit", "-1mbit", "mbit"] {
         assert!(text.parse::<LinkRate>().unwrap_err().contains("such as 500kbit"), "{text}");
@@ -149,12 +149,12 @@ fn what_is_out_of_range_is_named_by_its_flag() {
         ("--slow-factor", Heterogeneity { slow_factor: 0.5, ..base }),
         ("--slow-factor", Heterogeneity { slow_factor: f64::NAN, ..base }),
         ("--slow-pattern", Heterogeneity { slow_pattern: rotate, ..base }),
-        ("--dropout", Heterogeneity { dropout: 1.0, ..base }),
-        ("--dropout", Heterogeneity { dropout: -0.1, ..base }),
+        ("--client-dropout", Heterogeneity { dropout: 1.0, ..base }),
+        ("--client-dropout", Heterogeneity { dropout: -0.1, ..base }),
         ("--link-rate", Heterogeneity { link_rate: Some(LinkRate(1)), ..base }),
     ] {
         let sentence = wrong.check(3).unwrap_err().to_string();
-        assert!(sentence.starts_with(flag), "{sentence}");
+        assert!(sentence.split('`').nth(1) == Some(flag), "{sentence}");
     }
     assert_eq!(Heterogeneity { slow_workers: 3, dropout: 0.99, ..base }.check(3), Ok(()));
 }

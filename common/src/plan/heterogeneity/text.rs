@@ -17,13 +17,14 @@ impl FromStr for StepTime {
             ["const", time] => Self::Const { mean_us: time.parse::<Time>()?.0 },
             ["exp", time] => Self::Exp { mean_us: time.parse::<Time>()?.0 },
             ["lognormal", time, sigma] => {
-                let wrong = || format!("{sigma:?} is not a number; write it as in lognormal:20ms:0.5");
+                let wrong =
+                    || format!("invalid sigma {sigma:?}; hint: use a number, as in lognormal:20ms:0.5");
                 let sigma = sigma.parse().map_err(|_| wrong())?;
                 Self::Lognormal { mean_us: time.parse::<Time>()?.0, sigma }
             }
             _ => {
                 return Err(format!(
-                    "{text:?} is not a step's time; write const:20ms, exp:20ms or lognormal:20ms:0.5"
+                    "invalid step time {text:?}; hint: use const:20ms, exp:20ms or lognormal:20ms:0.5"
                 ));
             }
         };
@@ -46,7 +47,7 @@ impl FromStr for SlowPattern {
 
     /// Reads `permanent` or `rotate:5`.
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is not a pattern of slowness; write permanent, or rotate:5");
+        let wrong = || format!("invalid slow pattern {text:?}; hint: use permanent or rotate:5");
         let pattern = match text.trim().split_once(':') {
             None if text.trim() == "permanent" => Self::Permanent,
             Some(("rotate", steps)) => Self::Rotate { steps: steps.parse().map_err(|_| wrong())? },
@@ -73,8 +74,12 @@ impl FromStr for LinkRate {
 
     /// Reads `500kbit`, `100mbit` or `1gbit`, each per second; the range is checked.
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong =
-            || format!("{text:?} is not a rate; write a whole number, such as 500kbit, 100mbit or 1gbit");
+        let wrong = || {
+            format!(
+                "invalid bandwidth {text:?}; hint: use a whole number with a unit, such as 500kbit, 100mbit \
+                 or 1gbit"
+            )
+        };
         let rate = Self(with_unit(text, &BITS).ok_or_else(wrong)?);
         rate.check().map(|()| rate)
     }

@@ -28,7 +28,7 @@ fn flags_are_read_and_written() {
     assert_eq!("hinge:10:4".parse(), Ok(HINGE));
     assert_eq!("polynomial".parse(), Ok(StalenessScaling::Polynomial { exponent: 0.5 }));
     for text in ["", "None", "inverse:1", "polynomial:1:2", "hinge", "hinge:10"] {
-        assert!(text.parse::<StalenessScaling>().unwrap_err().contains("write none, inverse"), "{text}");
+        assert!(text.parse::<StalenessScaling>().unwrap_err().contains("use none, inverse"), "{text}");
     }
     for text in
         ["polynomial:", "polynomial:-1", "polynomial:nan", "polynomial:101", "hinge:x:1", "hinge:1:inf"]
@@ -70,10 +70,12 @@ fn two_in_flight_take_a_bound_of_one() {
         assert_eq!(mode.check_in_flight(), Ok(()), "{mode:?}");
     }
     let sentence = |mode: Mode| mode.check_in_flight().unwrap_err().to_string();
-    assert!(sentence(ssp(Some(0), 2)).starts_with("--in-flight is 2; in ssp it takes a bound of 1"));
+    assert!(
+        sentence(ssp(Some(0), 2)).starts_with("`--in-flight` cannot be 2; hint: in ssp, use `--staleness 1`")
+    );
     for in_flight in [0, 3] {
         let wrong = sentence(Mode::Async { scaling, compensation, in_flight });
-        assert_eq!(wrong, format!("--in-flight is {in_flight}; 1 or 2 is possible"));
+        assert_eq!(wrong, format!("`--in-flight` cannot be {in_flight}; hint: use 1 or 2"));
     }
 }
 

@@ -50,25 +50,28 @@ fn toml_names_the_rule_and_refuses_what_it_does_not_know() {
 #[test]
 fn what_cannot_be_read_is_said_with_an_example() {
     let error = |text: &str| text.parse::<Partition>().unwrap_err().to_string();
-    assert!(error("random").starts_with("there is no partition \"random\"; write iid, shards:2, "));
-    assert!(error("iid:2").starts_with("there is no partition \"iid:2\"; "));
+    assert!(error("random").starts_with("unknown partition \"random\"; hint: use iid, shards:2, "));
+    assert!(error("iid:2").starts_with("unknown partition \"iid:2\"; "));
     assert_eq!(
         error("shards"),
-        "partition \"shards\" needs a whole number after the colon; write it as shards:2"
+        "partition \"shards\" needs a whole number after the colon; hint: for example, shards:2"
     );
     assert_eq!(
         error("dirichlet:much"),
-        "partition \"dirichlet:much\" needs a number after the colon; write it as dirichlet:1.0"
+        "partition \"dirichlet:much\" needs a number after the colon; hint: for example, dirichlet:1.0"
     );
     assert!(error("labels:1.5").contains("a whole number"));
-    assert_eq!(error("labels:0"), "partition labels:0: each client needs at least one");
+    assert_eq!(error("labels:0"), "partition labels:0: the number per client must be at least 1");
     assert_eq!(
         error("dirichlet:0"),
-        "partition dirichlet:0.0: the concentration must lie between 1e-6 and 1e6"
+        "partition dirichlet:0.0: the concentration must be between 1e-6 and 1e6"
     );
     assert!(error("dirichlet-class:NaN").contains("NaN: the concentration"));
-    assert_eq!(error("lognormal:-1"), "partition lognormal:-1.0: the deviation must lie between 0 and 10");
-    assert_eq!(error("column:"), "the partition's column has no name; write it as column:NAME");
+    assert_eq!(
+        error("lognormal:-1"),
+        "partition lognormal:-1.0: the standard deviation must be between 0 and 10"
+    );
+    assert_eq!(error("column:"), "the column partition needs a column name; hint: use column:NAME");
     assert_eq!(error("column"), error("column:"));
     assert_eq!("column: a:b ".parse(), Ok(Partition::Column { column: "a:b".into() }));
 }
@@ -83,22 +86,23 @@ fn impossible_numbers_are_found_without_the_data() {
         assert_eq!(check(text, 10, 10), Ok(()));
         assert_eq!(
             check(text, 11, 10).unwrap_err(),
-            "11 clients cannot share 10 training examples, for each needs one; use fewer clients"
+            "cannot partition 10 training examples among 11 clients, because each needs at least one; hint: \
+             use fewer clients"
         );
     }
-    assert_eq!(check("iid", 0, 10).unwrap_err(), "there are 0 clients; at least 1 is needed");
+    assert_eq!(check("iid", 0, 10).unwrap_err(), "the number of clients must be at least 1");
     assert_eq!(check("own", 11, 0), Ok(()));
     assert_eq!(check("shards:2", 100, 200), Ok(()));
     assert_eq!(
         check("shards:2", 100, 199).unwrap_err(),
-        "partition shards:2 cuts 200 shards for 100 clients, and there are only 199 training examples; use fewer \
-         clients or fewer shards"
+        "partition shards:2 needs 200 shards for 100 clients, but there are only 199 training examples; \
+         hint: use fewer clients or fewer shards"
     );
     assert_eq!(check("dirichlet-class:0.5", 100, 1000), Ok(()));
     assert_eq!(
         check("dirichlet-class:0.5", 100, 999).unwrap_err(),
-        "partition dirichlet-class:0.5 gives each client at least 10 examples, so 100 clients need 1000; there are \
-         999 training examples; use fewer clients"
+        "partition dirichlet-class:0.5 gives each client at least 10 examples, so 100 clients need 1000, \
+         but there are only 999 training examples; hint: use fewer clients"
     );
     // Values that came from a file are first checked here.
     assert!(Partition::Dirichlet { alpha: f64::INFINITY }.check(1, 1).is_err());

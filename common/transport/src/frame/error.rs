@@ -38,7 +38,8 @@ pub enum FrameError {
     },
     /// The peer uses another version of the framing.
     #[error(
-        "the peer sends frames of version {found}, and this process reads version {FRAME_VERSION}; use one build"
+        "the peer sends frames of version {found}, but this process reads version {FRAME_VERSION}; hint: \
+         install the same version of Windlass on all nodes"
     )]
     Version {
         /// Its version.
@@ -51,7 +52,7 @@ pub enum FrameError {
         found: (u16, u32),
     },
     /// A sparse payload has no runs, or too many.
-    #[error("a payload with gaps begins with {found} runs, of which there may be 1 to {limit}")]
+    #[error("a sparse payload has {found} runs, expected 1 to {limit}")]
     Runs {
         /// How many there are said to be.
         found: u32,
@@ -59,10 +60,10 @@ pub enum FrameError {
         limit: usize,
     },
     /// A payload leaves out what its reader should have, but the reader has nothing.
-    #[error("a payload lacks what its reader has, where it has nothing")]
+    #[error("a sparse payload omits bytes that the receiver does not have")]
     Lacking,
     /// A sparse payload is longer than what was read of it.
-    #[error("a payload goes on behind the bytes that its header tells of")]
+    #[error("a payload is longer than its header specifies")]
     GoesOn,
     /// The header is larger than allowed.
     #[error("a frame's header has {found} bytes, over the limit of {limit}")]
@@ -83,19 +84,19 @@ pub enum FrameError {
         expected: usize,
     },
     /// The peer has given the stream up.
-    #[error("the peer gave the stream up (code {code})")]
+    #[error("the peer reset the stream (code {code})")]
     Abandoned {
         /// The peer's number for the reason.
         code: u64,
     },
     /// The stream was ended on this side.
-    #[error("the stream has been finished on this side")]
+    #[error("this process has already finished the stream")]
     Finished,
     /// An earlier operation was dropped in the middle of a frame.
-    #[error("an earlier frame was given up in its middle, so the stream cannot go on")]
+    #[error("an earlier frame was abandoned partway, so the stream cannot continue")]
     Interrupted,
     /// The peer took nothing of what was sent to it for too long.
-    #[error("the peer has taken nothing of what was sent to it for {} s", within.as_secs_f64())]
+    #[error("the peer has not read any data for {} s", within.as_secs_f64())]
     NotTaken {
         /// How long nothing moved: the patience of the stream.
         within: Duration,

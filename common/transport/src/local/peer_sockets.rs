@@ -4,7 +4,7 @@
 //! one thread wakes another. So it may place the reading thread behind a peer that computes, although another
 //! core is idle. The thread of a peer socket is woken by one peer alone, and the kernel keeps the two beside
 //! each other: one waits whenever the other works. Where workers and a server share the cores, a training
-//! makes a third more steps (docs/performance.md).
+//! makes a third more steps (docs/internals/optimization-notes.md).
 //!
 //! A peer socket has the address of the endpoint's own socket and is connected to the peer. So the kernel
 //! gives it what that peer sends, and gives everything else to the endpoint's own. It exists before the peer
@@ -204,7 +204,7 @@ async fn serve(
     if endpoint.open_connections() == 0
         && let Err(error) = quic_config::turn_away(&socket)
     {
-        tracing::warn!(%peer, %error, "this peer may not be heard when it comes again");
+        tracing::warn!(%peer, %error, "could not release the socket of this peer, so it may be unable to reconnect");
     }
     open.retain(|socket| socket.peer != peer);
 }

@@ -174,7 +174,7 @@ async fn each_malformed_kin_of_a_frame_is_told_apart() {
         (
             changed(4, 1),
             FrameError::Version { found: 1 },
-            "frames of version 1, and this process reads version 2",
+            "frames of version 1, but this process reads version 2",
         ),
         (changed(5, 1), FrameError::Version { found: 258 }, "frames of version 258"),
         (

@@ -171,7 +171,7 @@ async fn runs_that_cannot_be_are_refused() {
             header(&mut receiver).await.unwrap().unwrap();
             let error = receiver.payload(&mut [0; 9]).await.unwrap_err();
             assert_eq!(error, FrameError::Runs { found, limit: 512 });
-            assert!(error.to_string().contains(&format!("begins with {found} runs")), "{error}");
+            assert!(error.to_string().contains(&format!("has {found} runs")), "{error}");
             assert_eq!(header(&mut receiver).await.unwrap_err(), FrameError::Interrupted);
         }
         // More than the header tells of: bytes, zeros, and a run.

@@ -54,8 +54,9 @@ async fn a_worker_of_another_run_is_refused_and_disturbs_nobody() {
         let error = other.client().connect(address, SERVER, LONG).await.unwrap_err();
         assert!(matches!(error, TransportError::Refused { .. }), "{error:?}");
         let text = error.to_string();
-        let expected =
-            format!("server-0 at {address}: its certificate was issued by another run's authority");
+        let expected = format!(
+            "server-0 at {address}: its certificate was issued by another run's certificate authority"
+        );
         assert!(text.starts_with(&expected), "{text}");
         let text = accepted.recv().await.unwrap().unwrap_err().to_string();
         assert!(text.contains("the handshake with 127.0.0.1:"), "{text}");
@@ -75,7 +76,7 @@ async fn another_server_than_expected_is_refused_at_once() {
         let text =
             run.client().connect(address, Role::Server(ServerId(1)), LONG).await.unwrap_err().to_string();
         assert!(
-            text.starts_with(&format!("server-1 at {address}: its certificate is not one for this peer")),
+            text.starts_with(&format!("server-1 at {address}: its certificate is not valid for this peer")),
             "{text}"
         );
         assert!(text.contains("server-0.windlass") && text.contains("server-1.windlass"), "{text}");
@@ -133,7 +134,7 @@ async fn connecting_to_nobody_fails_at_the_deadline_and_says_where() {
         let error = run.client().connect(address, SERVER, Duration::from_millis(1500)).await.unwrap_err();
         assert_eq!(
             error.to_string(),
-            format!("could not reach server-0 at {address} within 1.5 s: nothing answered")
+            format!("could not reach server-0 at {address} within 1.5 s: no response")
         );
     })
     .await;
@@ -169,8 +170,9 @@ async fn a_full_server_refuses_until_it_has_room() {
         let connection = first.connect(address, SERVER, LONG).await.unwrap();
         let second = run.client();
         let error = second.connect(address, SERVER, Duration::from_millis(300)).await.unwrap_err();
-        let expected =
-            format!("could not reach server-0 at {address} within 0.3 s: it refuses connections for now");
+        let expected = format!(
+            "could not reach server-0 at {address} within 0.3 s: it is not accepting connections yet"
+        );
         assert_eq!(error.to_string(), expected);
 
         connection.close(7, "making room");
@@ -194,7 +196,7 @@ async fn the_last_free_places_are_given_after_a_proof_of_address() {
             kept.push(accepted.recv().await.unwrap().unwrap());
         }
         let error = run.client().connect(address, SERVER, Duration::from_millis(300)).await.unwrap_err();
-        assert!(error.to_string().ends_with("it refuses connections for now"), "{error}");
+        assert!(error.to_string().ends_with("it is not accepting connections yet"), "{error}");
     })
     .await;
 }
@@ -227,19 +229,20 @@ async fn a_port_in_use_is_named() {
     assert_eq!(
         text,
         format!(
-            "could not listen on {address}: another process has this port; choose another or end that process"
+            "could not listen on {address}: the port is in use; hint: choose another port, or stop the \
+             process that uses it"
         )
     );
     let foreign: SocketAddr = "192.0.2.1:0".parse().unwrap();
     let text = Endpoint::bind(foreign, &run.server, &run.limits).unwrap_err().to_string();
-    assert_eq!(text, "could not listen on 192.0.2.1:0: this machine has no such address");
+    assert_eq!(text, "could not listen on 192.0.2.1:0: this machine does not have that address");
 }
 
 #[test]
 fn an_endpoint_outside_a_runtime_is_an_error() {
     let run = Run::new();
     let error = Endpoint::bind(loopback(), &run.server, &run.limits).unwrap_err();
-    assert_eq!(error.to_string(), "an endpoint must be made inside a tokio runtime");
+    assert_eq!(error.to_string(), "an endpoint must be created inside a tokio runtime");
 }
 
 #[tokio::test]
@@ -300,7 +303,7 @@ async fn a_peer_that_falls_silent_in_its_handshake_is_given_up_alone() {
             }
         }
         assert!(served, "the proper client was kept waiting by the silent one");
-        let expected = format!("the handshake with {catch_address} failed: it was not finished within 0.5 s");
+        let expected = format!("the handshake with {catch_address} failed: it did not finish within 0.5 s");
         assert_eq!(given_up.unwrap(), expected);
     })
     .await;
@@ -331,7 +334,7 @@ async fn a_peer_that_speaks_another_protocol_is_refused_on_both_sides() {
         let error = plain.connect_with(config, address, "server-0.windlass").unwrap().await.unwrap_err();
         assert!(error.to_string().contains("error 120"), "{error}");
         let text = accepted.recv().await.unwrap().unwrap_err().to_string();
-        assert!(text.contains("the other side speaks another protocol version"), "{text}");
+        assert!(text.contains("the peer uses a different protocol version; install the same version of Windlass on all nodes"), "{text}");
     })
     .await;
 }
@@ -409,14 +412,11 @@ async fn addresses_are_resolved_or_named() {
             let error = resolve(text, LONG).await.unwrap_err().to_string();
             assert_eq!(
                 error,
-                format!("\"{text}\" is not an address: write host:port, such as 127.0.0.1:7171")
+                format!("invalid address \"{text}\"; hint: use host:port, such as 127.0.0.1:7171")
             );
         }
         let error = resolve("nowhere.invalid:1", Duration::from_millis(200)).await.unwrap_err().to_string();
-        assert!(
-            error.starts_with("could not find the address of \"nowhere.invalid:1\" within 0.2 s: "),
-            "{error}"
-        );
+        assert!(error.starts_with("could not resolve \"nowhere.invalid:1\" within 0.2 s: "), "{error}");
     })
     .await;
 }

@@ -39,8 +39,10 @@ fn an_identity_file_is_never_replaced() {
     let path = folder.path().join("server-0.pem");
     std::fs::write(&path, "precious").unwrap();
     let error = RunAuthority::new("run").unwrap().issue(SERVER).unwrap().save(&path).unwrap_err();
-    let expected =
-        format!("identity file {}: it exists already; remove it, or choose another name", path.display());
+    let expected = format!(
+        "identity file {}: it already exists; hint: remove it, or choose another name",
+        path.display()
+    );
     assert_eq!(error.to_string(), expected);
     assert_eq!(std::fs::read_to_string(&path).unwrap(), "precious");
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "no partial file is left");
@@ -69,7 +71,7 @@ fn each_lack_is_named() {
         (&[&certificate, &key, &other_ca], "its certificate was not issued by its CA certificate"),
         (&[&other_certificate, &key, &ca], "its private key does not match its certificate"),
         (&[&ca, &key, &certificate], "its private key does not match its certificate"),
-        (&[&certificate, &ca, cut], "a section has no END line; was the file cut off?"),
+        (&[&certificate, &ca, cut], "a section has no END line, so the file may be truncated"),
         (&[&certificate, &bad, &ca], "a section is not base64"),
     ];
     for (sections, expected) in cases {
@@ -88,7 +90,7 @@ fn a_missing_file_and_a_huge_one_are_named() {
     assert!(text.starts_with(&format!("identity file {}: it could not be read: ", path.display())), "{text}");
     std::fs::write(&path, vec![b'x'; 100_000]).unwrap();
     let text = Identity::load(&path).unwrap_err().to_string();
-    assert!(text.contains("it has 100000 bytes, and an identity has at most 65536"), "{text}");
+    assert!(text.contains("it has 100000 bytes, but an identity has at most 65536"), "{text}");
 }
 
 #[test]

@@ -105,7 +105,7 @@ async fn the_address_is_still_taken_and_free_when_the_endpoint_is_gone() {
         assert_eq!(threads.recv().await.unwrap(), "peer socket");
         assert!(UdpSocket::bind(address).is_err(), "two processes would have one address");
         let other = Endpoint::bind(address, &run.server, &Limits::default()).unwrap_err().to_string();
-        assert!(other.contains("another process has this port"), "{other}");
+        assert!(other.contains("the port is in use"), "{other}");
         server.shutdown(LONG).await;
         drop((server, threads));
         // Its sockets are closed by tasks and threads that end now.

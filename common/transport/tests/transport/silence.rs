@@ -88,7 +88,7 @@ async fn a_frame_of_which_nothing_is_taken_is_given_up() {
         sender.set_patience(PATIENCE);
         let error = sender.send(b"head", [Bytes::from(vec![0; 1_000_000])]).await.unwrap_err();
         assert_eq!(error, FrameError::NotTaken { within: PATIENCE });
-        assert_eq!(error.to_string(), "the peer has taken nothing of what was sent to it for 0.4 s");
+        assert_eq!(error.to_string(), "the peer has not read any data for 0.4 s");
         assert_eq!(sender.send(b"head", []).await.unwrap_err(), FrameError::Interrupted);
         let (mut sender, _back) = pair.opened.open_stream(Priority::Normal).await.unwrap();
         sender.set_patience(PATIENCE);

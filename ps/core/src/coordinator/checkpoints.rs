@@ -136,7 +136,7 @@ impl Running {
         let behind = (0..shards).map(ShardId).filter(|s| !self.taken.contains(s));
         let Some(before) = &self.before else {
             let silent = behind.filter(|s| !self.paused.contains_key(s)).map(|s| s.to_string());
-            return format!("{} did not say how far it is", silent.collect::<Vec<_>>().join(", "));
+            return format!("{} did not report its progress", silent.collect::<Vec<_>>().join(", "));
         };
         let lacks = |shard: ShardId| {
             let has = self.paused.get(&shard);
@@ -145,8 +145,8 @@ impl Running {
             };
             let workers: Vec<String> = before.iter().filter(is_behind).map(|(w, _)| w.to_string()).collect();
             match workers.is_empty() {
-                true => format!("{shard} did not answer"),
-                false => format!("{shard} lacks a push of {}", workers.join(", ")),
+                true => format!("{shard} did not respond"),
+                false => format!("{shard} is missing a push from {}", workers.join(", ")),
             }
         };
         behind.map(lacks).collect::<Vec<_>>().join("; ")
@@ -223,7 +223,7 @@ impl Coordinator {
             self.servers.remove(&server);
             out.push(Effect::Send { session, body: Body::Stop(Stop::Completed) });
         } else if self.session_of(server) == Some(session) {
-            self.shut_down(now, format!("{server} was told to end"), out);
+            self.shut_down(now, format!("{server} was interrupted"), out);
         }
     }
 
@@ -235,12 +235,12 @@ impl Coordinator {
             Some(why) => format!("{reason}; a final checkpoint cannot be saved: {why}"),
             None if now < *deadline => return,
             None if failure.is_empty() => {
-                format!("{reason}; a last checkpoint was not kept within {GRACE_S} s")
+                format!("{reason}; could not save a final checkpoint within {GRACE_S} s")
             }
-            None => format!("{reason}; a last checkpoint was not kept within {GRACE_S} s: {failure}"),
+            None => format!("{reason}; could not save a final checkpoint within {GRACE_S} s: {failure}"),
         };
         if let Some(newest) = newest {
-            reason += &format!("; checkpoint {} is the newest", newest.number);
+            reason += &format!("; the latest checkpoint is {}", newest.number);
         }
         self.fail(reason, out);
     }
@@ -359,7 +359,7 @@ impl Coordinator {
         };
         match part {
             Err(why) => {
-                let why = format!("checkpoint {checkpoint} could not be kept: {shard}: {why}");
+                let why = format!("could not save checkpoint {checkpoint}: {shard}: {why}");
                 self.to_all_shards(&Order::GoOn { checkpoint }, out);
                 self.checkpoint_failed(now, why, out);
             }
@@ -387,7 +387,7 @@ impl Coordinator {
     ) {
         let Some(running) = self.checkpoints.running.take_if(|r| r.number == number) else { return };
         if let Err(why) = kept {
-            self.checkpoint_failed(now, format!("checkpoint {number} could not be kept: {why}"), out);
+            self.checkpoint_failed(now, format!("could not save checkpoint {number}: {why}"), out);
             return;
         }
         let RunState { examples, rounds, .. } = running.state;
@@ -398,7 +398,7 @@ impl Coordinator {
         // One that was begun before the run was told to end lacks what was done since.
         let holds_all = !self.checkpoints.asked;
         if let Some((reason, _)) = self.checkpoints.last.take_if(|_| holds_all) {
-            self.fail(format!("{reason}; checkpoint {number} holds what was done"), out);
+            self.fail(format!("{reason}; progress is saved in checkpoint {number}"), out);
         } else if self.checkpoints.last.is_some() {
             self.checkpoint_if_due(now, out);
         }

@@ -18,7 +18,7 @@ use crate::{SessionId, Time};
 
 /// Why there is no result.
 pub(super) fn not_written(why: &str) -> String {
-    format!("the result could not be written: {why}")
+    format!("could not write the final model: {why}")
 }
 
 impl Coordinator {
@@ -48,7 +48,7 @@ impl Coordinator {
         if std::mem::replace(&mut worker.is_done, true) {
             return;
         }
-        out.push(Effect::Membership { worker: id, what: "has done its part".into() });
+        out.push(Effect::Membership { worker: id, what: "finished training".into() });
         self.closing.done(id);
         self.to_all_shards(&Order::Done { worker: id }, out);
         self.conclude_if_all_done(out);
@@ -119,7 +119,7 @@ impl Coordinator {
         let since = *self.ending.get_or_insert(now);
         let is_finished = self.has_all();
         if !is_finished && now >= since.plus_seconds(FINISHED_WITHIN_S) {
-            self.fail(format!("{left} left before the training was over"), out);
+            self.fail(format!("{left} left before training finished"), out);
         } else if now >= since.plus_seconds(deadline.max(FINISHED_WITHIN_S)) {
             // These workers are connected and do not leave. The result need not wait for them.
             for (id, worker) in self.workers.iter_mut().filter(|(_, w)| w.is_active()) {
@@ -153,7 +153,7 @@ impl Coordinator {
             }
         } else if let Some((id, worker)) = self.workers.iter().find(|(_, w)| late(w)) {
             let why = &worker.why_lost;
-            self.fail(format!("{id} was lost ({why}) and did not come back within {deadline} s"), out);
+            self.fail(format!("{id} was lost ({why}) and did not rejoin within {deadline} s"), out);
         }
     }
 
@@ -173,7 +173,7 @@ impl Coordinator {
         if now >= since.plus_seconds(deadline) {
             let last =
                 last.map_or_else(String::new, |(id, w)| format!(" ({id} was the last: {})", w.why_lost));
-            self.fail(format!("no worker is left{last}, and none joined within {deadline} s"), out);
+            self.fail(format!("no workers remain{last}, and none joined within {deadline} s"), out);
         }
     }
 }

@@ -34,7 +34,7 @@ pub(super) fn waiting(of: &Coordinator) -> String {
         (_, Some(reason)) => reason.clone(),
         (Phase::Gathering, _) => match missing(of) {
             _ if let Some((_, why)) = &of.unwritten => why.clone(),
-            missing if missing.is_empty() => "the shards are being told who takes part".into(),
+            missing if missing.is_empty() => "waiting for the shards to register the workers".into(),
             missing => format!("waiting for {missing} to join"),
         },
         (Phase::Finishing, _) => {
@@ -43,14 +43,14 @@ pub(super) fn waiting(of: &Coordinator) -> String {
             let names: Vec<String> = missing.map(|shard| shard.to_string()).collect();
             match names.is_empty() {
                 true if of.unstored.is_some() => unwritten(of),
-                true => "the result is being written".into(),
-                false => format!("waiting for the result of {}", names.join(", ")),
+                true => "writing the final model".into(),
+                false => format!("waiting for the final parameters of {}", names.join(", ")),
             }
         }
         (Phase::Done | Phase::Failed, _) => String::new(),
         (Phase::Training, _) => match of.plan.cluster.membership {
             Membership::Elastic { .. } if of.workers.values().any(|w| w.member) => String::new(),
-            Membership::Elastic { .. } => "no worker takes part; waiting for one to join".into(),
+            Membership::Elastic { .. } => "no workers are active; waiting for one to join".into(),
             Membership::Fixed => {
                 let needed = needed(of);
                 let name = |id: &WorkerId| match of.workers.get(id) {
@@ -60,7 +60,7 @@ pub(super) fn waiting(of: &Coordinator) -> String {
                 let names: Vec<String> = needed.iter().map(name).collect();
                 match names.is_empty() {
                     true => String::new(),
-                    false => format!("waiting for {} to come back", names.join(", ")),
+                    false => format!("waiting for {} to rejoin", names.join(", ")),
                 }
             }
         },
@@ -71,11 +71,11 @@ pub(super) fn waiting(of: &Coordinator) -> String {
 pub(super) fn unwritten(of: &Coordinator) -> String {
     match (&of.unstored, of.unwritten_log.as_str()) {
         (Some((_, why)), _) => format!(
-            "the trained model waits until it can be written: {why}; make room, and the run ends well, or end it without a \
-             result by Ctrl-C"
+            "the trained model cannot be saved yet: {why}; free up disk space to let the run finish, or \
+             press Ctrl-C to exit without the model"
         ),
         (None, "") => String::new(),
-        (None, why) => format!("{why}; the training goes on without it until there is room"),
+        (None, why) => format!("{why}; training continues without this file until disk space is available"),
     }
 }
 
@@ -146,13 +146,13 @@ fn of_gathering(of: &Coordinator, status: &Status) -> Option<String> {
     let left = of.plan.cluster.join_deadline_s.saturating_sub(waited);
     Some(match missing(of).is_empty() {
         true => format!(
-            "The training has not begun after {waited} s: {}. Look whether a server is stopped or overloaded; the run \
-             fails in {left} s.",
+            "Training has not started after {waited} s: {}. Check whether a server is stopped or \
+             overloaded. The run will fail in {left} s.",
             status.waiting
         ),
         false => format!(
-            "The training has not begun after {waited} s: {}. Start what is missing, or look at its log, within {left} s, \
-             or the run fails.",
+            "Training has not started after {waited} s: {}. Start the missing processes or check their \
+             logs. The run will fail in {left} s.",
             status.waiting
         ),
     })
@@ -161,10 +161,10 @@ fn of_gathering(of: &Coordinator, status: &Status) -> Option<String> {
 fn of_checkpoints(status: &Status) -> Option<String> {
     let CheckpointStatus { newest, failure, .. } = &status.checkpoints;
     let kept = match newest {
-        Some(newest) => format!("checkpoint {} is the newest", newest.number),
-        None => "there is none so far".to_owned(),
+        Some(newest) => format!("the latest checkpoint is {}", newest.number),
+        None => "there is no checkpoint yet".to_owned(),
     };
-    let what = "Look at the place where checkpoints are kept; the training goes on meanwhile.";
+    let what = "Check the checkpoint location. Training continues in the meantime.";
     (!failure.is_empty()).then(|| format!("{}; {kept}. {what}", capital(failure)))
 }
 
@@ -183,12 +183,12 @@ fn of_standbys(of: &Coordinator, status: &Status) -> Option<String> {
         .collect();
     let what = match away.is_empty() {
         true => "All other servers have been drained.".to_owned(),
-        false => format!("Start {} again.", away.join(", ")),
+        false => format!("Restart {}.", away.join(", ")),
     };
     (!bare.is_empty()).then(|| {
         format!(
-            "{} has no standby: its server's end would cost what was done since the newest \
-         checkpoint. {what}",
+            "{} has no standby, so a failure of its server would lose all progress since the latest \
+             checkpoint. {what}",
             capital(&bare.join(", "))
         )
     })
@@ -200,9 +200,9 @@ fn of_unfilled_standbys(of: &Coordinator) -> impl Iterator<Item = String> {
     late.map(|(shard, (since, why))| {
         let primary = of.primary(*shard);
         format!(
-            "The standby of {shard} has not been filled for {} s ({why}). It is tried again; until then the end of {primary} \
-             costs what was done since the newest checkpoint. Look whether {primary} reaches that address by UDP; \
-             --advertise names another.",
+            "The standby of {shard} has failed to sync for {} s ({why}). Until a retry succeeds, a failure \
+             of {primary} would lose all progress since the latest checkpoint. Check that {primary} can \
+             reach that address over UDP, or set another with --advertise.",
             of.now.seconds_since(*since)
         )
     })
@@ -219,30 +219,29 @@ fn of_worker(of: &Coordinator, status: &Status, worker: &WorkerStatus) -> Option
     };
     match worker.state {
         WorkerState::Dead if is_fixed => {
-            Some(format!("{name} is dead ({why}).{waiters} {}", back(of, id, "Start it again")))
+            Some(format!("{name} is dead ({why}).{waiters} {}", back(of, id, "Restart it")))
         }
         WorkerState::Silent if is_fixed => {
             let since = worker.silent_us.map_or_else(String::new, |us| format!(" for {}", seconds(us)));
-            let what = "Wake it (kill -CONT), or end it and start it again";
+            let what = "Resume it (kill -CONT), or kill and restart it";
             Some(format!(
-                "{name} has been silent{since}: its process is stopped or hangs, or it cannot be reached.{waiters} {}",
+                "{name} has not responded{since}: its process is stopped, hung or unreachable.{waiters} {}",
                 back(of, id, what)
             ))
         }
         WorkerState::Dead if of.workers.values().any(|w| w.member) => Some(format!(
-            "{name} is dead ({why}) and takes no part any more; the training goes on without it. To have it back, start it \
-             again."
+            "{name} is dead ({why}), and training continues without it. Restart it to add it back."
         )),
         WorkerState::Silent if of.workers.values().any(|w| w.member) => Some(format!(
-            "{name} takes no part any more ({why}); the training goes on without it. If it wakes up it joins again; if it \
-             hangs, end it and start it again."
+            "{name} was removed from the run ({why}), and training continues without it. It rejoins if it \
+             recovers. If it is hung, kill and restart it."
         )),
         WorkerState::Dead => Some(format!("{name} is dead ({why}).")),
-        WorkerState::Silent => Some(format!("{name} takes no part any more ({why}).")),
+        WorkerState::Silent => Some(format!("{name} was removed from the run ({why}).")),
         WorkerState::Active => match worker.silent_us {
             Some(us) if us >= UNHEARD_US && status.phase == Phase::Training => Some(format!(
-                "{name} has not been heard for {}: it is gone, stopped or cut off, or its machine is overloaded.{waiters} It \
-                 counts as lost after {} s.",
+                "{name} has sent no heartbeat for {}: it is dead, stopped or unreachable, or its node is \
+                 overloaded.{waiters} It is considered lost after {} s.",
                 seconds(us),
                 of.plan.cluster.lease_s
             )),
@@ -258,17 +257,21 @@ fn back(of: &Coordinator, id: WorkerId, how: &str) -> String {
     let left = of.plan.cluster.rejoin_deadline_s.saturating_sub(gone);
     if !of.plan.goes_on_without_workers() || !of.workers.values().any(Worker::is_active) {
         return format!(
-            "{how} with the same identity within {left} s, or the run fails; windlass train restarts by itself what dies."
+            "{how} with the same identity within {left} s, or the run will fail. `windlass train` restarts \
+             dead processes automatically."
         );
     }
     let deadline = of.rounds.as_ref().and_then(Rounds::deadline);
     let left = deadline.map_or(left, |deadline| left.min(deadline.seconds_since(of.now)));
     match needed(of).contains(&id) {
         true => format!(
-            "The open round has no quorum without its clients, and is abandoned in {left} s. {how} with the same identity."
+            "The current round has no quorum without its clients and will be abandoned in {left} s. {how} \
+             with the same identity."
         ),
         false => {
-            format!("The rounds go on without its clients. {how} with the same identity to have them back.")
+            format!(
+                "Rounds continue without its clients. {how} with the same identity to include them again."
+            )
         }
     }
 }
@@ -286,8 +289,8 @@ fn of_holding(of: &Coordinator, status: &Status, worker: &WorkerStatus) -> Optio
         return None;
     }
     Some(format!(
-        "{} for {id} since {}. It lives and is at step {}, so it computes slowly or hangs: look at its log. It is given up \
-         when it has made no step for {stall_deadline_s} s.",
+        "{} for {id}, which has been blocking for {}. It is alive and at step {}, so it is slow or hung: \
+         check its log. It times out after {stall_deadline_s} s without a step.",
         waiters(status, id),
         seconds(longest.since_us),
         worker.step,
@@ -303,8 +306,8 @@ fn waiters(status: &Status, id: WorkerId) -> String {
     let names: Vec<String> = waiters.iter().map(ToString::to_string).collect();
     match names.len() {
         0 => String::new(),
-        1 => format!("{} waits", capital(&names[0])),
-        _ => format!("{} wait", capital(&listed(&names))),
+        1 => format!("{} is waiting", capital(&names[0])),
+        _ => format!("{} are waiting", capital(&listed(&names))),
     }
 }
 
@@ -316,7 +319,9 @@ fn of_members(of: &Coordinator) -> Option<String> {
     deserted.then(|| {
         let last = of.workers.values().map(|w| w.lost_at).max().unwrap_or(of.now);
         let left = of.plan.cluster.rejoin_deadline_s.saturating_sub(of.now.seconds_since(last));
-        format!("No worker takes part, and nothing is trained. Start one within {left} s, or the run fails.")
+        format!(
+            "No workers are active, so training is paused. Start one within {left} s, or the run will fail."
+        )
     })
 }
 
@@ -332,8 +337,8 @@ fn of_silent_shards(of: &Coordinator, status: &Status) -> Vec<String> {
         let address = of.servers.get(&server).map(|s| &s.address).filter(|address| !address.is_empty());
         let at = address.map_or_else(String::new, |address| format!(" at {address}"));
         format!(
-            "{} {verb} not been heard of for {}: look whether {server}{at} is stopped, overloaded or cut off. The run cannot \
-             go on without it.",
+            "{} {verb} not reported for {}: check whether {server}{at} is stopped, overloaded or \
+             unreachable. The run cannot continue without it.",
             capital(&listed(&names)),
             seconds(since)
         )
@@ -344,8 +349,8 @@ fn of_silent_shards(of: &Coordinator, status: &Status) -> Vec<String> {
 fn of_queues(status: &Status) -> impl Iterator<Item = String> {
     status.shards.iter().filter(|s| s.queue >= QUEUE_LONG).map(|s| {
         format!(
-            "{} requests wait for {}: its server is slower than the workers. If it stays so, take more servers or shards, or \
-             fewer workers, in the next run.",
+            "{} requests are queued for {}: its server is slower than the workers. If this persists, use \
+             more servers or shards, or fewer workers, in the next run.",
             s.queue, s.shard
         )
     })

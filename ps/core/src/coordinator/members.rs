@@ -399,7 +399,7 @@ impl Coordinator {
         let Some(worker) = self.workers.get_mut(&id) else { return };
         if worker.state == WorkerState::Silent {
             worker.state = WorkerState::Active;
-            out.push(Effect::Membership { worker: id, what: "is heard again".into() });
+            out.push(Effect::Membership { worker: id, what: "is responding again".into() });
         }
         worker.heard = Some(now);
         worker.bytes = bytes;
@@ -428,7 +428,7 @@ impl Coordinator {
                 self.depart(now, id, out);
             } else {
                 out.push(Effect::Membership { worker: id, what: "left".into() });
-                self.fail(format!("{id} left before the training was over"), out);
+                self.fail(format!("{id} left before training finished"), out);
             }
             return;
         }
@@ -481,7 +481,7 @@ impl Coordinator {
         } else if let Some((id, address)) = server
             && (!self.is_over() || self.lacks_result_of(id))
         {
-            self.server_gone(format!("{id} at {address} is gone: {why}"), out);
+            self.server_gone(format!("{id} at {address} was lost: {why}"), out);
         }
     }
 
@@ -494,7 +494,7 @@ impl Coordinator {
         let silent: Vec<WorkerId> =
             self.workers.iter().filter(|(_, w)| is_silent(w)).map(|(&id, _)| id).collect();
         for id in silent {
-            let why = format!("nothing was heard of it for {lease} s");
+            let why = format!("no heartbeat for {lease} s");
             if self.is_elastic() {
                 self.refuse(id, Reject::LeaseExpired { worker: id, silent_s: lease }, out);
                 self.gone(now, id, WorkerState::Silent, &why, out);
@@ -519,10 +519,10 @@ impl Coordinator {
         let step = self.workers.get(&id).map_or(Step(0), |w| w.step);
         if self.is_elastic() {
             self.refuse(id, Reject::Stalled { worker: id, still_s: deadline }, out);
-            let why = format!("others waited for it, and it was at step {step} for {deadline} s");
+            let why = format!("it blocked other workers at step {step} for {deadline} s");
             self.gone(now, id, WorkerState::Silent, &why, out);
         } else {
-            let reason = format!("{id} has been at step {step} for {deadline} s while others wait for it");
+            let reason = format!("{id} has blocked other workers at step {step} for {deadline} s");
             self.fail(reason, out);
         }
     }

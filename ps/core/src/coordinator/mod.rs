@@ -522,7 +522,7 @@ impl Coordinator {
         let deadline = self.plan.cluster.join_deadline_s;
         if now >= self.began.plus_seconds(deadline) {
             let reason = match &self.unwritten {
-                Some((_, why)) => format!("the training could not begin within {deadline} s: {why}"),
+                Some((_, why)) => format!("training could not start within {deadline} s: {why}"),
                 None => format!("{missing} did not join within {deadline} s"),
             };
             self.fail(reason, out);

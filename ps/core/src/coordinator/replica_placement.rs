@@ -120,7 +120,7 @@ impl Coordinator {
         }
         if self.is_placed() {
             // The run has gone on without this server.
-            self.server_gone(format!("{server} at {address} is there again"), out);
+            self.server_gone(format!("{server} at {address} has rejoined"), out);
             return;
         }
         self.servers.insert(server, Server { session, address, copies });
@@ -176,13 +176,13 @@ impl Coordinator {
         let lacking: Vec<String> =
             (0..shards).map(ShardId).filter(|s| !chosen.contains_key(s)).map(|s| s.to_string()).collect();
         if !lacking.is_empty() {
-            let why = format!("no server has all of {}", lacking.join(", "));
+            let why = format!("no server has a complete copy of {}", lacking.join(", "));
             return if is_complete { Err(why) } else { Ok(None) };
         }
         let open = chosen.values().map(|(_, copy)| copy.state.open).max().unwrap_or_default();
         let is_one_behind = |copy: &Copy| copy.state.open == open || copy.state.open.next() == open;
         if !chosen.values().all(|(_, copy)| is_one_behind(copy)) {
-            return Err("the copies of the shards are of steps too far apart".into());
+            return Err("the copies of the shards are too many steps apart".into());
         }
         let placement =
             self.placement_for(chosen.values().map(|(server, _)| *server).collect(), &before.drained);
@@ -332,13 +332,13 @@ impl Coordinator {
             shards.filter(|(_, replicas)| replicas.primary == server).find(|(s, _)| !self.full.contains(s));
         let others = self.servers.keys().filter(|s| **s != server && !self.drained.contains(s)).count();
         let reason = if self.plan.cluster.replicas == 0 {
-            "its shards have no standbys; begin the run with --replicas 1".into()
+            "its shards have no standbys; hint: start the run with `--replicas 1`".into()
         } else if server == ServerId(0) {
-            "it has the coordinator".into()
+            "it runs the coordinator".into()
         } else if self.phase != Phase::Training || others == 0 {
-            "nobody could take its shards now".into()
+            "no other server can take over its shards".into()
         } else if let Some((shard, _)) = bare {
-            format!("the standby of {shard} has not all yet; try again in a moment")
+            format!("the standby of {shard} is still syncing; hint: try again in a moment")
         } else {
             String::new()
         };

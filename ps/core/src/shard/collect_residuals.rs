@@ -179,7 +179,9 @@ impl<B: PushedGradient> Shard<B> {
                 self.whole_if_given(out);
             }
             ResidualsPart::GoneOn => {
-                let why = format!("{worker} has gone on, and what was left out of its pushes then is gone");
+                let why = format!(
+                    "{worker} has pushed again and overwritten the residual that the checkpoint needs"
+                );
                 self.comes_to_nothing(why, out);
             }
         }
@@ -225,12 +227,12 @@ impl<B: PushedGradient> Shard<B> {
         };
         let gone = owed.keys().find(|worker| !self.ledger.is_member(**worker));
         let why = match gone {
-            Some(worker) => format!("{worker} has gone before it gave what was left out of its pushes"),
+            Some(worker) => format!("{worker} left before sending its residuals"),
             None if now.seconds_since(*since) < GIVEN_WITHIN_S => return,
             None => {
                 let late: Vec<String> = owed.keys().map(ToString::to_string).collect();
                 let late = late.join(", ");
-                format!("{late} did not give what was left out of pushes within {GIVEN_WITHIN_S} s")
+                format!("{late} did not send residuals within {GIVEN_WITHIN_S} s")
             }
         };
         self.comes_to_nothing(why, out);

@@ -46,15 +46,15 @@ pub enum LoggedFloats<B> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum ReplicationError {
-    #[error("its digest at version {version} is {found:016x}, that of the primary {expected:016x}")]
+    #[error("its digest at version {version} is {found:016x}, but the primary's is {expected:016x}")]
     Digest { version: Version, expected: u64, found: u64 },
-    #[error("it is at version {found}, the primary at {expected}")]
+    #[error("it is at version {found}, but the primary is at {expected}")]
     Version { expected: Version, found: Version },
-    #[error("it refuses what the primary has taken: {0}")]
+    #[error("it rejected a push that the primary accepted: {0}")]
     Refused(String),
-    #[error("{found} floats came with what takes {expected}")]
+    #[error("received {found} floats, expected {expected}")]
     Length { expected: u64, found: u64 },
-    #[error("it is told to go on before it has been told of the whole")]
+    #[error("it received an update before the full state")]
     Empty,
 }
 
@@ -397,7 +397,7 @@ impl<B: PushedGradient> Shard<B> {
                     let entry = Entry { client: push.client, worker, sequence: push.sequence };
                     let is_next = self.ledger.next(worker).is_some_and(|next| next.sequence == push.sequence);
                     if !is_next {
-                        let what = format!("push {} of {worker} is not the next", push.sequence);
+                        let what = format!("push {} of {worker} is out of order", push.sequence);
                         return Err(ReplicationError::Refused(what));
                     }
                     self.ledger.take(worker, push.step.next());

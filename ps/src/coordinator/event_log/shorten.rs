@@ -82,7 +82,9 @@ impl Shortening {
     /// bytes of the lines that are gone. If that fails, the log is as it was.
     pub(super) fn end(self, log: &Path) -> io::Result<(File, u64)> {
         let Self { path, thread, until } = self;
-        let copied = thread.join().unwrap_or_else(|_| Err(io::Error::other("its thread has panicked")));
+        let copied = thread
+            .join()
+            .unwrap_or_else(|_| Err(io::Error::other("the thread that shortens the log panicked")));
         let replaced = copied.and_then(|(mut file, gone)| {
             let mut since = File::open(log)?;
             since.seek(SeekFrom::Start(until))?;

@@ -56,7 +56,7 @@ impl Thread {
         }
         let last = LastStatus { status: self.core.status(), profiles: self.profiles.all() };
         if let Err(error) = self.directory.write_status(&last) {
-            tracing::warn!(%error, "the last status is not kept");
+            tracing::warn!(%error, "could not save the final status");
         }
     }
 

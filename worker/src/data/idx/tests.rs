@@ -50,18 +50,19 @@ fn a_sound_file_is_read_compressed_or_not() {
 
 #[test]
 fn the_nearest_malformed_kin_are_refused_with_what_was_found() {
-    assert_eq!(error(&labels()), "some-file starts with 0x00000801; IDX images start with 0x00000803");
-    assert_eq!(error(&images()[..27]), "some-file ends after 27 bytes; its header promises 28");
-    assert_eq!(error(&images()[..15]), "some-file ends after 15 bytes; its header promises 16");
-    assert_eq!(error(&[]), "some-file ends after 0 bytes; its header promises 16");
+    assert_eq!(error(&labels()), "some-file starts with 0x00000801, but IDX images start with 0x00000803");
+    assert_eq!(error(&images()[..27]), "some-file ends after 27 bytes, but its header specifies 28");
+    assert_eq!(error(&images()[..15]), "some-file ends after 15 bytes, but its header specifies 16");
+    assert_eq!(error(&[]), "some-file ends after 0 bytes, but its header specifies 16");
     let longer = [images(), vec![0]].concat();
-    assert_eq!(error(&longer), "some-file goes on after the 28 bytes that its header promises");
+    assert_eq!(error(&longer), "some-file is longer than the 28 bytes that its header specifies");
     assert_eq!(error(&gzip(&longer)), error(&longer));
     assert_eq!(error(&gzip(&images()[..27])), error(&images()[..27]));
-    assert_eq!(error(&file(0x0803, &[0, 2, 2], &[])), "some-file holds no examples");
-    assert_eq!(error(&file(0x0803, &[1, 2, 0], &[])), "some-file holds no pixels");
+    assert_eq!(error(&file(0x0803, &[0, 2, 2], &[])), "some-file contains no examples");
+    assert_eq!(error(&file(0x0803, &[1, 2, 0], &[])), "some-file contains no pixels");
     assert!(
-        error(&file(0x0803, &[1, 1025, 1024], &[])).contains("1049600 pixels per image; at most 1048576")
+        error(&file(0x0803, &[1, 1025, 1024], &[]))
+            .contains("1049600 pixels per image, over the limit of 1048576")
     );
     assert!(error(&file(0x0803, &[u32::MAX; 3], &[])).contains("pixels per image"));
     assert!(error(&file(0x0803, &[u32::MAX, 1024, 1024], &[])).contains("more than 17179869184 bytes"));
@@ -74,13 +75,13 @@ fn the_nearest_malformed_kin_are_refused_with_what_was_found() {
 fn damage_to_a_compressed_file_is_found() {
     let sound = gzip(&images());
     for cut in 2..sound.len() {
-        assert!(error(&sound[..cut]).contains("not a sound gzip file"), "cut at {cut}");
+        assert!(error(&sound[..cut]).contains("not a valid gzip file"), "cut at {cut}");
     }
     // The checksum is in the last eight bytes, with the length.
     let mut damaged = sound.clone();
     *damaged.last_mut().unwrap() ^= 1;
-    assert!(error(&damaged).contains("not a sound gzip file"));
-    assert!(error(&[sound, vec![0x55; 8]].concat()).contains("not a sound gzip file"));
+    assert!(error(&damaged).contains("not a valid gzip file"));
+    assert!(error(&[sound, vec![0x55; 8]].concat()).contains("not a valid gzip file"));
 }
 
 proptest! {
@@ -174,7 +175,7 @@ fn a_missing_or_doubtful_file_is_named() {
     for missing in 0..4 {
         let mut files = four();
         let (name, _) = files.remove(missing);
-        assert!(load_folder(&files).unwrap_err().starts_with(&format!("no {name} or {name}.gz in ")));
+        assert!(load_folder(&files).unwrap_err().contains(&format!("no {name} or {name}.gz in ")));
     }
     assert_eq!(load_folder(&[]).unwrap_err(), "nothing");
     let mut files = four();
@@ -198,6 +199,6 @@ fn files_that_do_not_belong_together_are_refused() {
     assert!(with(1, file(0x0801, &[2], &[0, 1])).contains("has 3 images"));
     assert!(with(2, file(0x0803, &[3, 1, 2], &[0; 6])).contains("has 2 features per example"));
     let error = with(3, file(0x0801, &[3], &[0, 1, 3]));
-    assert!(error.contains("label 3 of example 2 (from 0) is out of range"), "{error}");
+    assert!(error.contains("label 3 of example 2 (counting from 0) is out of range"), "{error}");
     assert!(error.contains("the classes are 0 to 2"), "{error}");
 }

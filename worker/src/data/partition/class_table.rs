@@ -114,7 +114,7 @@ impl fmt::Display for ClassTable {
         let examples: u64 = self.sizes().iter().sum();
         write!(f, "{} clients, {examples} examples", self.clients())?;
         if self.unused > 0 {
-            write!(f, " and {} that nobody has", self.unused)?;
+            write!(f, " and {} unassigned", self.unused)?;
         }
         let (Some(sizes), Some(classes)) = (self.size_spread(), self.class_spread()) else { return Ok(()) };
         writeln!(f, "\nexamples per client: {sizes}")?;
@@ -157,7 +157,7 @@ mod tests {
         assert_eq!(table.rows().collect::<Vec<_>>(), [[3, 0, 0], [0, 1, 2], [0, 1, 0]]);
         assert_eq!((table.clients(), table.classes(), table.unused()), (3, 3, 1));
         let expected = "\
-3 clients, 7 examples and 1 that nobody has
+3 clients, 7 examples and 1 unassigned
 examples per client: 1 to 3, median 3
 classes per client: 1 to 2, median 1 of 3
 client  examples  classes  0 1 2

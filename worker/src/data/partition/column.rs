@@ -40,14 +40,11 @@ mod tests {
         let error = |groups, column, clients| deal(groups, column, clients).unwrap_err().to_string();
         assert_eq!(
             error(Some(&groups), "writer", 4),
-            "column writer has 3 distinct values among the training examples, and there are 4 clients; with partition \
-             column:writer there must be 3"
+            "column writer has 3 distinct values in the training data, but there are 4 clients; hint: \
+             partition column:writer requires `--clients 3`"
         );
         for other in [error(Some(&groups), "hand", 3), error(None, "hand", 3)] {
-            assert_eq!(
-                other,
-                "partition column:hand needs data with a column hand, that is, CSV files loaded with it"
-            );
+            assert_eq!(other, "partition column:hand requires CSV data with a column hand");
         }
     }
 }

@@ -10,30 +10,34 @@ use windlass_common::plan::{
 pub enum DealError {
     #[error(transparent)]
     Partition(#[from] PartitionError),
-    #[error("partition own deals nothing: each worker's data is wholly its one client's")]
+    #[error("partition own does not split a dataset: each worker's data belongs to its one client")]
     Own,
     #[error(
-        "partition {partition}: in {DIRICHLET_CLASS_DRAWS_MAX} draws the smallest of {clients} clients never had more \
-         than {reached} examples, and {DIRICHLET_CLASS_EXAMPLES_MIN} are required; use fewer clients or a larger number"
+        "partition {partition}: each client needs {DIRICHLET_CLASS_EXAMPLES_MIN} examples, but in \
+         {DIRICHLET_CLASS_DRAWS_MAX} draws the smallest of {clients} clients never had more than {reached}; \
+         hint: use fewer clients or a larger concentration"
     )]
     Draws { partition: Partition, clients: u32, reached: u64 },
     #[error(
-        "partition labels:{per_client}: the training examples have {labels} labels; at most labels:{labels} is possible"
+        "partition labels:{per_client}: the training examples have only {labels} labels; hint: use at most \
+         labels:{labels}"
     )]
     TooManyLabels { per_client: u32, labels: usize },
     #[error(
-        "partition labels:{per_client}: {clients} clients own at most {} labels, and the training examples have {labels}; \
-         use at least {} clients or labels:{}", u64::from(*clients) * u64::from(*per_client),
+        "partition labels:{per_client}: {clients} clients cover at most {} labels, but the training \
+         examples have {labels}; hint: use at least {} clients or labels:{}", u64::from(*clients) * u64::from(*per_client),
         labels.div_ceil(*per_client as usize), labels.div_ceil(*clients as usize)
     )]
     Unowned { per_client: u32, clients: u32, labels: usize },
-    #[error("partition column:{column} needs data with a column {column}, that is, CSV files loaded with it")]
+    #[error("partition column:{column} requires CSV data with a column {column}")]
     NoColumn { column: String },
     #[error(
-        "column {column} has {values} distinct values among the training examples, and there are {clients} clients; \
-         with partition column:{column} there must be {values}"
+        "column {column} has {values} distinct values in the training data, but there are {clients} \
+         clients; hint: partition column:{column} requires `--clients {values}`"
     )]
     ColumnClients { column: String, values: usize, clients: usize },
-    #[error("partition {partition} leaves client {client} of {clients} without examples; use fewer clients")]
+    #[error(
+        "partition {partition} leaves client {client} of {clients} without examples; hint: use fewer clients"
+    )]
     NoExamples { partition: Partition, client: usize, clients: u32 },
 }

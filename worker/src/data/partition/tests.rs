@@ -180,8 +180,8 @@ fn a_dirichlet_class_has_at_least_ten_examples_for_everybody() {
     }
     assert_eq!(
         dealt("dirichlet-class:0.0001", 1, &MNIST, 100).unwrap_err(),
-        "partition dirichlet-class:0.0001: in 1000 draws the smallest of 100 clients never had more than 0 examples, and \
-         10 are required; use fewer clients or a larger number"
+        "partition dirichlet-class:0.0001: each client needs 10 examples, but in 1000 draws the smallest of \
+         100 clients never had more than 0; hint: use fewer clients or a larger concentration"
     );
 }
 
@@ -202,26 +202,29 @@ fn labels_are_owned_by_as_many_clients_as_there_are_places() {
     let error = |rule, clients| dealt(rule, 1, &MNIST, clients).unwrap_err();
     assert_eq!(
         error("labels:3", 3),
-        "partition labels:3: 3 clients own at most 9 labels, and the training examples have 10; use at least 4 clients or \
-         labels:4"
+        "partition labels:3: 3 clients cover at most 9 labels, but the training examples have 10; hint: use \
+         at least 4 clients or labels:4"
     );
     assert_eq!(
         error("labels:11", 3),
-        "partition labels:11: the training examples have 10 labels; at most labels:10 is possible"
+        "partition labels:11: the training examples have only 10 labels; hint: use at most labels:10"
     );
     // Label 1 has one example and two owners, which own no other label.
     let rare = labelled(vec![0, 0, 0, 1], 2, 1);
     assert_eq!(
         dealt("labels:1", 1, &rare, 4).unwrap_err(),
-        "partition labels:1 leaves client 3 of 4 without examples; use fewer clients"
+        "partition labels:1 leaves client 3 of 4 without examples; hint: use fewer clients"
     );
 }
 
 #[test]
 fn what_is_impossible_is_said_before_anything_is_dealt() {
     let error = |rule, clients| dealt(rule, 1, &MNIST, clients).unwrap_err();
-    assert!(error("iid", 60_001).starts_with("60001 clients cannot share 60000 training examples"));
+    assert!(error("iid", 60_001).starts_with("cannot partition 60000 training examples among 60001 clients"));
     assert!(error("column:writer", 99).starts_with("column writer has 100 distinct values"));
-    assert_eq!(error("own", 1), "partition own deals nothing: each worker's data is wholly its one client's");
+    assert_eq!(
+        error("own", 1),
+        "partition own does not split a dataset: each worker's data belongs to its one client"
+    );
     assert_eq!(Dealt::whole(3).clients, [[0, 1, 2]]);
 }

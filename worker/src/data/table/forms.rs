@@ -122,24 +122,25 @@ fn what_is_unclear_is_said_with_its_line() {
         let error = loaded(text).unwrap_err().to_string();
         error.split_once("some.csv").unwrap().1.to_owned()
     };
-    assert!(error("a,b,label\n1,2,x\n2,\"1,500\",y\n").starts_with(" line 3: 1,500 could have "));
+    assert!(error("a,b,label\n1,2,x\n2,\"1,500\",y\n").starts_with(" line 3: 1,500 is ambiguous"));
     assert!(
         error("a,b,label\n1.5,2,x\n2,\"1,5\",y\n")
-            .starts_with(" line 3, column b: 1,5 and 1.5 in line 2 are ")
+            .starts_with(" line 3, column b: 1,5 and 1.5 in line 2 use different")
     );
     // Lines are counted as an editor does.
     for line_end in ["\n", "\r\n", "\r"] {
         let text = "A title\n\na,label\n\n1,x\n,\n\ntwo,y\n".replace('\n', line_end);
         assert_eq!(
             error(&text),
-            " line 8, column a: \"two\" is not a finite number; correct it, or leave out the column with --drop-column \"a\""
+            " line 8, column a: \"two\" is not a finite number; hint: correct it, or drop the column \
+             with --drop-column \"a\""
         );
         let text = "a,label\n\n1,x\n2,\"y\n3,z\n4,x\n".replace('\n', line_end);
-        assert_eq!(error(&text), " line 4: a quote that begins here is not closed on this line");
+        assert_eq!(error(&text), " line 4: a quote is not closed on this line");
         let text = "a,label\n1,x\n2,\"y\n".replace('\n', line_end);
-        assert_eq!(error(&text), " line 3: a quote that begins here is not closed on this line");
+        assert_eq!(error(&text), " line 3: a quote is not closed on this line");
     }
-    assert!(error("a,label\n1,5,x\n").contains("line 2 has 3 cells, the header has 2"));
+    assert!(error("a,label\n1,5,x\n").contains("line 2 has 3 cells, but the header has 2"));
     assert!(error("PK\u{3}\u{4}...").contains(" is a workbook or an archive"));
 }
 
@@ -212,5 +213,5 @@ fn a_cell_may_have_line_breaks_and_no_rows() {
     assert!(broken.names.classes.contains(&"Iris,\nsetosa".to_owned()));
     assert_eq!(broken.train.len() + broken.test.len(), ROWS.len());
     let stray = loaded(plain().replace("setosa", "\"setosa")).unwrap_err().to_string();
-    assert!(stray.ends_with("line 2: a quote that begins here is not closed on this line"), "{stray}");
+    assert!(stray.ends_with("line 2: a quote is not closed on this line"), "{stray}");
 }

@@ -78,11 +78,11 @@ fn what_is_wrong_is_named_with_line_and_column() {
     assert_eq!(error("label,a,label\n1,2,3\n"), "some.csv has two columns named label");
     assert_eq!(
         error("a,label\n1,x\n1\n"),
-        "some.csv is not a CSV file: line 3 has 1 cells, the header has 2"
+        "some.csv is not a CSV file: line 3 has 1 cells, but the header has 2"
     );
-    assert_eq!(error("label\nx\n"), "some.csv holds no columns beside the labels");
-    assert_eq!(error("a,label\n"), "some.csv holds no examples");
-    assert_eq!(error(""), "some.csv holds no header row");
+    assert_eq!(error("label\nx\n"), "some.csv contains no columns besides the label");
+    assert_eq!(error("a,label\n"), "some.csv contains no examples");
+    assert_eq!(error(""), "some.csv contains no header row");
     let long = error(format!("a,label\n{},x\n", "9x".repeat(1000)));
     assert!(long.len() < 250, "{long}");
 }
@@ -91,7 +91,7 @@ fn what_is_wrong_is_named_with_line_and_column() {
 fn a_number_to_be_predicted_is_not_a_class() {
     let rows: String = (0..=CLASSES_MAX).map(|i| format!("0,{i}.5\n")).collect();
     let error = error(format!("a,label\n{rows}"));
-    assert!(error.starts_with("some.csv line 65538: 65536.5 is one label too many"), "{error}");
+    assert!(error.starts_with("some.csv line 65538: label 65536.5 exceeds the limit"), "{error}");
 }
 
 #[test]
@@ -151,12 +151,12 @@ fn a_group_column_is_read_and_is_no_feature() {
     assert_eq!(error("writer,a,label\n ,1,x\n", WRITER), "some.csv line 2: column writer is empty");
     assert_eq!(
         error("writer,label\n", WRITER),
-        "some.csv holds no columns beside the labels and the clients"
+        "some.csv contains no columns besides the label and the client"
     );
     let same = Columns { group: Some("label"), ..LABEL };
     assert_eq!(
         error("a,label\n", same),
-        "some.csv: column label holds the labels, so it cannot say whose an example is"
+        "some.csv: column label holds the labels, so it cannot also identify clients"
     );
 }
 

@@ -195,8 +195,8 @@ fn who_is_missing_at_the_start_is_named() {
     run.join(1);
     run.live(10, &[]);
     assert_eq!(run.waiting(), "waiting for worker 0, worker 2 to join");
-    let sentence = "The training has not begun after 10 s: waiting for worker 0, worker 2 to join. Start what is missing, or \
-                    look at its log, within 50 s, or the run fails.";
+    let sentence = "Training has not started after 10 s: waiting for worker 0, worker 2 to join. Start the missing \
+         processes or check their logs. The run will fail in 50 s.";
     assert_eq!(run.advice(), [sentence]);
 
     let mut run = Run::gathering(plan(ELASTIC, Mode::Sync { backup: 0 }));
@@ -210,9 +210,10 @@ fn a_dead_worker_is_waited_for_in_a_fixed_membership() {
     let mut run = Run::training(plan(FIXED, Mode::Sync { backup: 0 }));
     run.kill(1);
     run.live_with(3, &[0, 2], &waits(&[0, 2], &[1]));
-    assert_eq!(run.waiting(), "waiting for worker 1 (its process was ended by SIGKILL) to come back");
-    let sentence = "Worker 1 is dead (its process was ended by SIGKILL). Worker 0 and worker 2 wait for it. Start it again \
-                    with the same identity within 27 s, or the run fails; windlass train restarts by itself what dies.";
+    assert_eq!(run.waiting(), "waiting for worker 1 (its process was ended by SIGKILL) to rejoin");
+    let sentence = "Worker 1 is dead (its process was ended by SIGKILL). Worker 0 and worker 2 are waiting for it. \
+         Restart it with the same identity within 27 s, or the run will fail. `windlass train` restarts \
+         dead processes automatically.";
     assert_eq!(run.advice(), [sentence]);
     run.join(1);
     run.live(1, &[0, 1, 2]);
@@ -223,10 +224,10 @@ fn a_dead_worker_is_waited_for_in_a_fixed_membership() {
 fn a_silent_worker_is_waited_for_until_it_wakes_up() {
     let mut run = Run::training(plan(FIXED, Mode::Sync { backup: 0 }));
     run.live_with(7, &[0, 2], &waits(&[0, 2], &[1]));
-    assert_eq!(run.waiting(), "waiting for worker 1 (nothing was heard of it for 5 s) to come back");
-    let sentence = "Worker 1 has been silent for 7 s: its process is stopped or hangs, or it cannot be reached. Worker 0 and \
-                    worker 2 wait for it. Wake it (kill -CONT), or end it and start it again with the same identity within \
-                    28 s, or the run fails; windlass train restarts by itself what dies.";
+    assert_eq!(run.waiting(), "waiting for worker 1 (no heartbeat for 5 s) to rejoin");
+    let sentence = "Worker 1 has not responded for 7 s: its process is stopped, hung or unreachable. Worker 0 and \
+         worker 2 are waiting for it. Resume it (kill -CONT), or kill and restart it with the same identity \
+         within 28 s, or the run will fail. `windlass train` restarts dead processes automatically.";
     assert_eq!(run.advice(), [sentence]);
     run.live(1, &[0, 1, 2]);
     assert_eq!((run.waiting(), run.advice()), (String::new(), Vec::new()));
@@ -236,8 +237,8 @@ fn a_silent_worker_is_waited_for_until_it_wakes_up() {
 fn a_worker_that_misses_a_heartbeat_is_not_said_to_live() {
     let mut run = Run::training(plan(FIXED, Mode::Sync { backup: 0 }));
     run.live_with(4, &[0, 2], &waits(&[0], &[1]));
-    let sentence = "Worker 1 has not been heard for 4 s: it is gone, stopped or cut off, or its machine is overloaded. Worker \
-                    0 waits for it. It counts as lost after 5 s.";
+    let sentence = "Worker 1 has sent no heartbeat for 4 s: it is dead, stopped or unreachable, or its node is \
+         overloaded. Worker 0 is waiting for it. It is considered lost after 5 s.";
     assert_eq!(run.advice(), [sentence]);
 }
 
@@ -247,18 +248,18 @@ fn an_elastic_run_goes_on_without_who_has_gone() {
     run.kill(1);
     run.live(6, &[0]);
     assert_eq!(run.waiting(), "");
-    let dead = "Worker 1 is dead (its process was ended by SIGKILL) and takes no part any more; the training goes on without \
-                it. To have it back, start it again.";
-    let silent = "Worker 2 takes no part any more (nothing was heard of it for 5 s); the training goes on without it. If it \
-                  wakes up it joins again; if it hangs, end it and start it again.";
+    let dead = "Worker 1 is dead (its process was ended by SIGKILL), and training continues without it. Restart it \
+         to add it back.";
+    let silent = "Worker 2 was removed from the run (no heartbeat for 5 s), and training continues without it. It \
+         rejoins if it recovers. If it is hung, kill and restart it.";
     assert_eq!(run.advice(), [dead, silent]);
     run.tell(Event::WorkerLeft { session: SessionId(0), report: WorkerReport::default() });
     run.live(4, &[]);
-    assert_eq!(run.waiting(), "no worker takes part; waiting for one to join");
-    let nobody =
-        "No worker takes part, and nothing is trained. Start one within 26 s, or the run fails.".to_owned();
+    assert_eq!(run.waiting(), "no workers are active; waiting for one to join");
+    let nobody = "No workers are active, so training is paused. Start one within 26 s, or the run will fail."
+        .to_owned();
     assert_eq!(run.advice().last(), Some(&nobody));
-    assert!(!run.advice()[0].contains("goes on without it"), "{:?}", run.advice());
+    assert!(!run.advice()[0].contains("continues without it"), "{:?}", run.advice());
     run.join(4);
     run.live(1, &[4]);
     assert!(!run.advice().contains(&nobody));
@@ -282,8 +283,8 @@ fn a_worker_that_lives_and_holds_others_up_is_named_when_that_is_unusual() {
     run.live_with(3, &[0, 1, 2], &waits(&[0, 2], &[1]));
     assert_eq!(run.advice(), [""; 0]);
     run.live_with(1, &[0, 1, 2], &waits(&[0, 2], &[1]));
-    let sentence = "Worker 0 and worker 2 wait for worker 1 since 3 s. It lives and is at step 4, so it computes slowly or \
-                    hangs: look at its log. It is given up when it has made no step for 600 s.";
+    let sentence = "Worker 0 and worker 2 are waiting for worker 1, which has been blocking for 3 s. It is alive and at step \
+         4, so it is slow or hung: check its log. It times out after 600 s without a step.";
     assert_eq!(run.advice(), [sentence]);
 
     // A step takes twenty seconds, so ten are nothing.
@@ -292,7 +293,7 @@ fn a_worker_that_lives_and_holds_others_up_is_named_when_that_is_unusual() {
     slow.live_with(11, &[0, 1, 2], &waits(&[0, 2], &[1]));
     assert_eq!(slow.advice(), [""; 0]);
     slow.live_with(60, &[0, 1, 2], &waits(&[0, 2], &[1]));
-    assert!(slow.advice()[0].starts_with("Worker 0 and worker 2 wait for worker 1 since 70 s."));
+    assert!(slow.advice()[0].contains("waiting for worker 1, which has been blocking for 70 s."));
 }
 
 #[test]
@@ -308,10 +309,10 @@ fn a_silent_shard_and_a_long_queue_are_named() {
         run.tell(Event::Report { shard: ShardId(0), report });
         run.tell(Event::Tick);
     }
-    let silent = "Shard 1 has not been heard of for 4 s: look whether server 1 at host1:7171 is stopped, overloaded or cut \
-                  off. The run cannot go on without it.";
-    let queue = "200 requests wait for shard 0: its server is slower than the workers. If it stays so, take more servers or \
-                 shards, or fewer workers, in the next run.";
+    let silent = "Shard 1 has not reported for 4 s: check whether server 1 at host1:7171 is stopped, overloaded or \
+         unreachable. The run cannot continue without it.";
+    let queue = "200 requests are queued for shard 0: its server is slower than the workers. If this persists, use \
+         more servers or shards, or fewer workers, in the next run.";
     assert_eq!(run.advice(), [silent, queue]);
 }
 
@@ -323,7 +324,7 @@ fn rounds_go_on_without_a_lost_worker_where_a_quorum_is_enough() {
     for report in [waits(&[], &[]), waits(&[0], &[1, 2])] {
         run.live_with(3, &[0, 2], &report);
         assert_eq!(run.waiting(), "");
-        assert!(run.advice()[0].contains("The rounds go on without its clients. Start it again"));
+        assert!(run.advice()[0].contains("Rounds continue without its clients. Restart it"));
     }
     let closed = run.coordinator.status().rounds;
     run.push(0);
@@ -341,20 +342,20 @@ fn a_round_without_a_quorum_waits_for_the_lost() {
     run.push(0);
     run.live_with(3, &[0], &waits(&[0], &[1, 2]));
     let why = "its process was ended by SIGKILL";
-    assert_eq!(run.waiting(), format!("waiting for worker 1 ({why}), worker 2 ({why}) to come back"));
+    assert_eq!(run.waiting(), format!("waiting for worker 1 ({why}), worker 2 ({why}) to rejoin"));
     let sentence = format!(
-        "Worker 1 is dead ({why}). Worker 0 waits for it. The open round has no quorum without its clients, and is abandoned \
-         in 27 s. Start it again with the same identity."
+        "Worker 1 is dead ({why}). Worker 0 is waiting for it. The current round has no quorum without its \
+         clients and will be abandoned in 27 s. Restart it with the same identity."
     );
     assert_eq!(run.advice()[0], sentence);
     run.join(2);
     run.live(1, &[0, 2]);
     assert_eq!(run.waiting(), "", "worker 2 makes the quorum");
-    assert!(run.advice()[0].contains("The rounds go on without its clients."));
+    assert!(run.advice()[0].contains("Rounds continue without its clients."));
     run.kill(2);
     run.kill(0);
     assert!(run.waiting().starts_with("waiting for worker 0 ("), "{}", run.waiting());
-    assert!(run.advice()[0].contains("or the run fails"), "nobody is left to go on");
+    assert!(run.advice()[0].contains("or the run will fail"), "nobody is left to go on");
 }
 
 #[test]
@@ -362,6 +363,6 @@ fn a_round_that_needs_everybody_waits_for_the_lost() {
     let mut run = Run::training(plan(FIXED, fedavg(3)));
     run.kill(1);
     run.live(1, &[0, 2]);
-    assert_eq!(run.waiting(), "waiting for worker 1 (its process was ended by SIGKILL) to come back");
-    assert!(run.advice()[0].contains("within 29 s, or the run fails"));
+    assert_eq!(run.waiting(), "waiting for worker 1 (its process was ended by SIGKILL) to rejoin");
+    assert!(run.advice()[0].contains("within 29 s, or the run will fail"));
 }
