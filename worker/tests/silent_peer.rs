@@ -346,10 +346,15 @@ fn of_client() -> Vec<Case> {
             }
             said(client.leave(WorkerReport::default()).await)
         }),
-        case(&["Client::abort"], "a coordinator that reads nothing", FAREWELL_DEAF, async {
-            let client = joined(&play(Lives, Shard::Mute)).await;
-            said(client.abort("x".repeat(2 * WINDOW as usize)).await)
-        }),
+        case(
+            &["Client::abort", "Client::abort_as"],
+            "a coordinator that reads nothing",
+            FAREWELL_DEAF,
+            async {
+                let client = joined(&play(Lives, Shard::Mute)).await;
+                said(client.abort("x".repeat(2 * WINDOW as usize)).await)
+            },
+        ),
         case(&["Client::close"], "a coordinator that reads nothing", "it went well", async {
             joined(&play(Lives, Shard::Mute)).await.close().await;
             said(Ok(()))
@@ -432,10 +437,15 @@ fn of_blocking_client() -> Vec<Case> {
             })
             .await
         }),
-        case(&["BlockingClient::abort"], "a coordinator that reads nothing", FAREWELL_DEAF, async {
-            let abort = |client: BlockingClient| client.abort("x".repeat(2 * WINDOW as usize));
-            blocking(play(Lives, Shard::Mute), abort).await
-        }),
+        case(
+            &["BlockingClient::abort", "BlockingClient::abort_as"],
+            "a coordinator that reads nothing",
+            FAREWELL_DEAF,
+            async {
+                let abort = |client: BlockingClient| client.abort("x".repeat(2 * WINDOW as usize));
+                blocking(play(Lives, Shard::Mute), abort).await
+            },
+        ),
         case(&["BlockingClient::close"], "a coordinator that reads nothing", "it went well", async {
             let close = |client: BlockingClient| {
                 client.close();
