@@ -1,4 +1,7 @@
-//! The program `windlass`: starts, watches, scores and plans training runs.
+//! The `windlass` command, which launches, monitors and compares training runs.
+//!
+//! The modules are layers, each of which imports only later ones: `commands`, `dashboard`, `launcher`, `config`,
+//! `args`, `ui`, `evaluation`, `run_dir`, `error`.
 
 mod args;
 mod commands;
@@ -15,26 +18,25 @@ mod ui;
 use std::process::ExitCode;
 use std::time::SystemTime;
 
-use windlass_process::readable;
-
-use crate::ui::remark;
+use windlass_process::{readable, with_hint_lines};
 
 fn main() -> ExitCode {
-    let began = SystemTime::now();
-    let cli = args::parse(std::env::args_os()).unwrap_or_else(|error| refuse(&error));
+    let started = SystemTime::now();
+    let (command, given) = args::parse(std::env::args_os()).unwrap_or_else(|error| exit_with(&error));
     windlass_process::start_log("warn");
     evaluation::mnist::provide();
     windlass_process::allow_open_files();
-    windlass_process::report(commands::run(cli.command, began))
+    windlass_process::report(commands::run(command, given, started))
 }
 
-/// Says what is wrong with the flags, or gives the help that was asked for.
-fn refuse(error: &clap::Error) -> ! {
-    let text = error.render().to_string();
-    let shown = readable(&text);
-    if shown == text {
+/// Prints a usage error, or the help that was asked for.
+fn exit_with(error: &clap::Error) -> ! {
+    let original = error.render().to_string();
+    let text = with_hint_lines(&readable(&original));
+    if text == original {
+        // clap adds color.
         error.exit();
     }
-    remark(shown.trim_end());
+    ui::remark(text.trim_end());
     std::process::exit(error.exit_code())
 }

@@ -82,6 +82,7 @@ pub(crate) fn status(examples: u64, target: u64) -> Status {
     }
 }
 
+/// A saved checkpoint.
 pub(crate) fn kept(number: u64, examples: u64) -> Checkpointed {
     Checkpointed { number, at_us: 5, examples: Examples(examples), rounds: 0 }
 }

@@ -19,7 +19,12 @@ use syn::visit::{self, Visit};
 use syn::{ItemImpl, ItemMod, ItemUse, UseTree, Visibility};
 
 /// The sources of a crate, and the folder in them whose files may not import each other in a loop.
-const FOLDERS: [(&str, &str); 3] = [("ps/src", ""), ("worker/src", "client/"), ("common/transport/src", "")];
+const FOLDERS: [(&str, &str); 4] =
+    [("ps/src", ""), ("worker/src", "client/"), ("common/transport/src", ""), ("cli/src", "")];
+
+/// The layers of the command line. Each may use only those after it.
+const CLI_LAYERS: [&str; 9] =
+    ["commands", "dashboard", "launcher", "config", "args", "ui", "evaluation", "run_dir", "error"];
 
 #[test]
 fn no_files_import_each_other_in_a_loop() {
@@ -36,6 +41,29 @@ fn no_files_import_each_other_in_a_loop() {
         }
     }
     assert!(found.is_empty(), "files import each other in loops:\n{found}");
+}
+
+/// This covers paths in expressions as well as `use` lines, but not tests.
+#[test]
+fn each_layer_of_the_command_line_uses_only_lower_ones() {
+    let mut files = BTreeMap::new();
+    read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../cli/src"), "", &mut files);
+    let level = |path: &str| {
+        let name = path.split(|c: char| !c.is_alphanumeric() && c != '_').next();
+        CLI_LAYERS.iter().position(|layer| Some(*layer) == name)
+    };
+    let mut violations = Vec::new();
+    for (file, source) in &files {
+        if ["main.rs", "testing.rs"].contains(&file.as_str()) || file.starts_with("bin/") {
+            continue;
+        }
+        let own = level(file).unwrap_or_else(|| panic!("{file} belongs to no layer"));
+        let code = source.split("#[cfg(test)]\nmod tests").next().unwrap();
+        // `pub(in crate::...)` names a file's own layer, and `crate::{..}` would hide the layer, so it counts too.
+        let upward = code.split("crate::").skip(1).filter(|path| level(path).is_none_or(|used| used < own));
+        violations.extend(upward.map(|path| format!("{file}: crate::{}", path.lines().next().unwrap())));
+    }
+    assert!(violations.is_empty(), "{violations:#?}");
 }
 
 /// Reads all sources of a folder, by their paths in it.

@@ -1,213 +1,154 @@
-//! Lists the flags of federated training, of data partitions and of emulated clusters.
+//! Declares the flags of federated learning and of emulated stragglers and links.
 
-use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use windlass_common::duration;
 use windlass_common::plan::{LinkRate, Partition, Sampler, SlowPattern, StepTime};
 
-/// To whom the data belong.
+use super::values;
+
+/// Clients, rounds and local training.
 #[derive(Args, Clone, Debug)]
-#[command(next_help_heading = "Clients")]
-pub(crate) struct ClientFlags {
-    /// Owners of data; a worker trains those that fall to it [default: one per worker]
-    #[arg(long, value_name = "COUNT")]
+#[command(next_help_heading = "Federated learning")]
+pub(crate) struct FederatedFlags {
+    /// Number of clients [default: one per worker]
+    ///
+    /// Each client owns one partition of the data. A worker can train several clients.
+    #[arg(long, value_name = "N")]
     pub(crate) clients: Option<u32>,
-    /// How examples are dealt to clients: iid, shards:2 (sorted by label, 2 shards each), dirichlet:ALPHA (per client, total
-    /// concentration), dirichlet-class:BETA (per class), lognormal:SIGMA (sizes), labels:K, column:NAME (of a CSV), or own
-    /// (each worker's own data)
-    #[arg(long, value_name = "RULE", default_value = "iid")]
+    /// iid, shards:2, dirichlet:0.5, ...
+    ///
+    /// iid                   Shuffle, and split evenly.
+    /// shards:K              Sort by label, and give each client K shards.
+    /// labels:K              Give each client K labels.
+    /// dirichlet:ALPHA       Draw each client's label mix; ALPHA is the total concentration.
+    /// dirichlet-class:BETA  Split each class over the clients.
+    /// lognormal:SIGMA       Draw the clients' sizes.
+    /// column:NAME           Make one client per value of a CSV column.
+    /// own                   Let each worker use its own data.
+    #[arg(long, value_name = "RULE", default_value = "iid", verbatim_doc_comment)]
     pub(crate) partition: Partition,
-    /// Share of each client's examples that it is judged by and does not train on
-    #[arg(long, value_name = "SHARE", default_value_t = 0.0)]
+    /// Fraction of each client's examples to hold out for per-client evaluation
+    #[arg(long, value_name = "FRACTION", default_value_t = 0.0)]
     pub(crate) client_holdout: f64,
-    /// Variance of Gaussian noise on the features of the last client's examples; that of the others grows up to it
+    /// Variance of Gaussian noise on the last client's features; earlier clients get less
     #[arg(long, value_name = "VARIANCE", default_value_t = 0.0)]
     pub(crate) feature_noise: f64,
-    /// Hold out this many training examples and judge by them, in place of the test data
-    #[arg(long, value_name = "EXAMPLES", default_value_t = 0)]
-    pub(crate) validation: u64,
-}
-
-/// Rounds, cohorts and local work.
-#[derive(Args, Clone, Debug)]
-#[command(next_help_heading = "Federated")]
-pub(crate) struct FederatedFlags {
-    /// fedavg: the training ends after so many rounds [default: as many as --passes give]
-    #[arg(long, value_name = "ROUNDS")]
+    /// Number of fedavg rounds [default: from --epochs]
+    #[arg(long, value_name = "N")]
     pub(crate) rounds: Option<u64>,
-    /// fedavg: share of the clients in a round's cohort; 0 is one client [default: 0.1]
-    #[arg(long, value_name = "SHARE", conflicts_with = "cohort")]
+    /// Fraction of the clients in each fedavg round; 0 means one client [default: 0.1; scripts: 1]
+    #[arg(long, value_name = "FRACTION", conflicts_with = "cohort")]
     pub(crate) fraction: Option<f64>,
-    /// fedavg: clients in a round's cohort
-    #[arg(long, value_name = "COUNT")]
+    /// Number of clients in each fedavg round, instead of --fraction
+    #[arg(long, value_name = "N")]
     pub(crate) cohort: Option<u32>,
-    /// fedavg: clients asked in a round, of which the first to push make the cohort [default: the cohort]
-    #[arg(long, value_name = "COUNT")]
+    /// Clients to select per round; the first to finish form the cohort [default: the cohort size]
+    #[arg(long, value_name = "N")]
     pub(crate) ask: Option<u32>,
-    /// fedavg: a round that ends early counts with so many pushes, else it is abandoned [default: the cohort; with
-    /// --round-deadline, --dropout or --straggler-work dropped half of it]
-    #[arg(long, value_name = "COUNT")]
+    /// Fewest updates that a round needs; with fewer, it is abandoned [default: the cohort size]
+    ///
+    /// With --round-deadline, --client-dropout or --straggler-work dropped, the default is half the cohort.
+    #[arg(long, value_name = "N")]
     pub(crate) quorum: Option<u32>,
-    /// fedavg: a round ends after this time, such as 500ms or 2s, whatever has come; the first one's time begins with its
-    /// first push [default: none]
-    #[arg(long, value_name = "TIME")]
-    pub(crate) round_deadline: Option<Time>,
-    /// fedavg: who is asked: uniform, by-size, round-robin, or list:0,1,2/3,4,5 (one list per round, repeated)
-    #[arg(long, value_name = "RULE", default_value = "uniform")]
-    pub(crate) sampler: SamplerFlag,
-    /// fedavg: what a client counts in the mean [default: examples; uniform with --sampler by-size]
-    #[arg(long, value_enum)]
-    pub(crate) weights: Option<WeightsName>,
-    /// fedavg: balanced deals each round's clients evenly to the workers, which all have all data; fixed leaves client c
-    /// to worker c mod n [default: balanced; fixed with --slow-workers or --partition own]
-    #[arg(long, value_enum)]
-    pub(crate) hosting: Option<HostingName>,
-    /// Passes of a client over its examples
-    #[arg(long, value_name = "PASSES", default_value_t = 1, conflicts_with = "local_steps")]
-    pub(crate) local_passes: u32,
-    /// Steps of a client, instead of passes
-    #[arg(long, value_name = "STEPS")]
+    /// End each round after this time, such as 500ms or 2s [default: none]
+    ///
+    /// The first round's time starts at its first push.
+    #[arg(long, value_name = "TIME", value_parser = duration::parse)]
+    pub(crate) round_deadline: Option<Duration>,
+    /// How to select clients: uniform, by-size, round-robin or list:0,1,2/3,4,5
+    ///
+    /// A list has one group per round, and repeats.
+    #[arg(long, value_name = "RULE", default_value = "uniform", value_parser = values::sampler)]
+    pub(crate) sampler: Sampler,
+    /// How to weight clients in the average [default: examples; uniform with --sampler by-size]
+    #[arg(long, alias = "weights", value_name = "RULE", value_enum)]
+    pub(crate) client_weighting: Option<WeightingFlag>,
+    /// How to assign clients to workers [default: balanced; fixed with --slow-workers or --partition own]
+    #[arg(long, value_name = "RULE", value_enum)]
+    pub(crate) hosting: Option<HostingFlag>,
+    /// Local epochs per client update
+    #[arg(
+        long,
+        alias = "local-passes",
+        value_name = "N",
+        default_value_t = 1,
+        conflicts_with = "local_steps"
+    )]
+    pub(crate) local_epochs: u32,
+    /// Local steps per client update, instead of --local-epochs
+    #[arg(long, value_name = "N")]
     pub(crate) local_steps: Option<u64>,
-    /// Learning rate of a client
-    #[arg(long, value_name = "RATE", default_value_t = 0.1)]
-    pub(crate) local_rate: f64,
-    /// What a client's rate is multiplied by with each round
-    #[arg(long, value_name = "FACTOR", default_value_t = 1.0)]
-    pub(crate) local_rate_decay: f64,
-    /// Momentum of a client's steps
-    #[arg(long, value_name = "SHARE", default_value_t = 0.0)]
+    /// Learning rate of the clients
+    #[arg(long, alias = "local-rate", value_name = "LR", default_value_t = 0.1)]
+    pub(crate) local_lr: f64,
+    /// Factor applied to the clients' learning rate after each round
+    #[arg(long, alias = "local-rate-decay", value_name = "FACTOR", default_value_t = 1.0)]
+    pub(crate) local_lr_decay: f64,
+    /// Momentum of the clients' SGD
+    #[arg(long, value_name = "MOMENTUM", default_value_t = 0.0)]
     pub(crate) local_momentum: f64,
-    /// Weight decay of a client's steps
+    /// Weight decay of the clients' SGD
     #[arg(long, value_name = "DECAY", default_value_t = 0.0)]
     pub(crate) local_weight_decay: f64,
-    /// Longest gradient of a client's step (L2 norm) [default: any]
+    /// Clip the clients' gradients to this L2 norm [default: no clipping]
     #[arg(long, value_name = "NORM")]
     pub(crate) clip_norm: Option<f64>,
-    /// FedProx: mu, the pull of a client's values towards those it began with
+    /// Strength of the FedProx proximal term
     #[arg(long, value_name = "MU", default_value_t = 0.0)]
     pub(crate) proximal: f64,
-    /// Share of a round's clients that manage only 1 to E - 1 passes
-    #[arg(long, value_name = "SHARE", default_value_t = 0.0)]
+    /// Fraction of a round's clients that finish only some of their local epochs
+    #[arg(long, value_name = "FRACTION", default_value_t = 0.0)]
     pub(crate) stragglers: f64,
-    /// What becomes of the work of those
-    #[arg(long, value_enum, default_value_t = StragglerWorkName::Kept)]
-    pub(crate) straggler_work: StragglerWorkName,
-    /// fedbuff, softsync and batchsync: pushes that make one step [default: the workers]
-    #[arg(long, value_name = "COUNT")]
-    pub(crate) buffer: Option<u32>,
+    /// Whether the partial work of those clients is used
+    #[arg(long, value_name = "POLICY", value_enum, default_value_t = StragglerWorkFlag::Kept)]
+    pub(crate) straggler_work: StragglerWorkFlag,
 }
 
-/// What is emulated of a cluster of unequal machines.
+/// Emulated slow workers, dropouts and links.
 #[derive(Args, Clone, Debug)]
-#[command(next_help_heading = "Emulated unequal machines")]
-pub(crate) struct HeterogeneityFlags {
-    /// How long a step of one batch lasts: const:20ms, exp:20ms (mean), lognormal:20ms:0.5 (mean, sigma of the logarithm);
-    /// a worker sleeps for the rest, and computing longer is an error [default: as long as it takes]
-    #[arg(long, value_name = "TIME")]
+#[command(next_help_heading = "Emulation")]
+pub(crate) struct EmulationFlags {
+    /// Emulated duration of one step: const:20ms, exp:20ms or lognormal:20ms:0.5 [default: none]
+    ///
+    /// The time is the mean, and 0.5 is the standard deviation of its logarithm. A worker sleeps until the time
+    /// is up. Steps that compute for longer are counted, and you get a warning if they distort the result.
+    #[arg(long, value_name = "DISTRIBUTION")]
     pub(crate) step_time: Option<StepTime>,
-    /// How many workers are slow, the last ones
-    #[arg(long, value_name = "COUNT", default_value_t = 0)]
+    /// Number of slow workers, counted from the last; requires --step-time
+    #[arg(long, value_name = "N", default_value_t = 0)]
     pub(crate) slow_workers: u32,
     /// How many times longer a slow worker's step takes
-    #[arg(long, value_name = "TIMES", default_value_t = 4.0)]
+    #[arg(long, value_name = "FACTOR", default_value_t = 4.0)]
     pub(crate) slow_factor: f64,
-    /// Whether the same ones are slow always (permanent) or one after the other, for so many steps (rotate:5)
+    /// permanent, or rotate:STEPS to make the workers take turns being slow
     #[arg(long, value_name = "PATTERN", default_value = "permanent")]
     pub(crate) slow_pattern: SlowPattern,
-    /// Share of a round's clients that drop out
-    #[arg(long, value_name = "SHARE", default_value_t = 0.0)]
-    pub(crate) dropout: f64,
-    /// Rate of each worker's link in each direction, such as 100mbit [default: as fast as it goes]
+    /// Fraction of a round's clients that drop out
+    #[arg(long, alias = "dropout", value_name = "FRACTION", default_value_t = 0.0)]
+    pub(crate) client_dropout: f64,
+    /// Bandwidth of each worker's link in each direction, such as 100mbit [default: unlimited]
     #[arg(long, value_name = "RATE")]
     pub(crate) link_rate: Option<LinkRate>,
 }
 
-/// What a client counts in the mean.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum WeightsName {
+pub(crate) enum WeightingFlag {
     Examples,
     Uniform,
 }
 
-/// Which worker trains a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum HostingName {
+pub(crate) enum HostingFlag {
+    /// Spread each round's clients evenly; every worker needs all the data
     Balanced,
+    /// Client c always trains on worker c mod n
     Fixed,
 }
 
-/// What becomes of the work of a client that did not manage all of its passes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum StragglerWorkName {
+pub(crate) enum StragglerWorkFlag {
     Kept,
     Dropped,
-}
-
-/// A time with its unit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Time(pub(crate) Duration);
-
-impl FromStr for Time {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is no time; write 500ms, 2s or 10min");
-        let units = [("ms", 0.001), ("min", 60.0), ("s", 1.0)];
-        let (number, factor) = units
-            .into_iter()
-            .find_map(|(unit, factor)| text.strip_suffix(unit).map(|number| (number, factor)))
-            .ok_or_else(wrong)?;
-        let seconds = number.trim().parse::<f64>().map_err(|_| wrong())? * factor;
-        Duration::try_from_secs_f64(seconds).ok().filter(|time| !time.is_zero()).map(Self).ok_or_else(wrong)
-    }
-}
-
-/// Who is asked in a round.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct SamplerFlag(pub(crate) Sampler);
-
-impl FromStr for SamplerFlag {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let wrong =
-            || format!("there is no sampler {text:?}; write uniform, by-size, round-robin or list:0,1/2,3");
-        Ok(Self(match text {
-            "uniform" => Sampler::Uniform,
-            "by-size" => Sampler::BySize,
-            "round-robin" => Sampler::RoundRobin,
-            list => {
-                let list = list.strip_prefix("list:").ok_or_else(wrong)?;
-                let round =
-                    |round: &str| round.split(',').map(|c| c.trim().parse().map_err(|_| wrong())).collect();
-                Sampler::List { rounds: list.split('/').map(round).collect::<Result<_, _>>()? }
-            }
-        }))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn times_have_units() {
-        let ms = |text: &str| text.parse::<Time>().map(|t| t.0.as_millis());
-        assert_eq!(
-            [ms("500ms"), ms("2s"), ms("0.5 s"), ms("10min")],
-            [Ok(500), Ok(2000), Ok(500), Ok(600_000)]
-        );
-        for text in ["", "5", "ms", "-1s", "0s", "1h"] {
-            assert!(ms(text).is_err(), "{text}");
-        }
-    }
-
-    #[test]
-    fn samplers_are_read() {
-        let read = |text: &str| text.parse::<SamplerFlag>().map(|s| s.0);
-        assert_eq!(read("by-size"), Ok(Sampler::BySize));
-        assert_eq!(read("list:0,1/2, 3"), Ok(Sampler::List { rounds: vec![vec![0, 1], vec![2, 3]] }));
-        assert!(read("list:").is_err() && read("best").is_err());
-    }
 }

@@ -1,106 +1,76 @@
-//! Tests the flags of new, repeated and resumed runs.
-
-use windlass_common::plan::Every;
+//! Tests the names of flags and the help.
 
 use super::*;
 
-fn train(flags: &str) -> Result<TrainFlags, String> {
-    let arguments = ["windlass", "train"].into_iter().chain(flags.split_whitespace());
-    match parse(arguments).map_err(|error| error.to_string())?.command {
-        Command::Train(train) => Ok(*train),
-        other => panic!("{other:?} is not to train"),
-    }
+fn parse_line(line: &str) -> Result<(Command, Given), String> {
+    parse(line.split_whitespace()).map_err(|error| error.to_string())
 }
 
 #[test]
-fn a_checkpoint_is_kept_each_minute_unless_flags_say_otherwise() {
-    let of = |flags| train(flags).unwrap().source.checkpoints.plan();
-    assert_eq!((of("").every, of("").keep), (Every::Seconds(60), 2));
-    let given = of("--checkpoint-every 500steps --keep 7");
-    assert_eq!((given.every, given.keep), (Every::Steps(500), 7));
-    assert_eq!(of("--checkpoint-every never").every, Every::Never);
-    assert_eq!(KeepingFlags::never().plan(), windlass_common::plan::Checkpoints::default());
-    for wrong in ["--checkpoint-every 30", "--checkpoint-every 0s", "--keep 0", "--keep 1001"] {
-        assert!(train(wrong).is_err(), "{wrong}");
-    }
+fn the_definition_is_consistent() {
+    command().debug_assert();
 }
 
 #[test]
-fn a_run_that_is_gone_on_with_takes_only_what_may_change() {
-    let flags = train("--resume runs/x").unwrap();
-    assert_eq!((flags.resume, flags.changes), (Some("runs/x".into()), Changes::default()));
-    let all = "--resume runs/x --servers 3 --shards-per-server 2 --replicas 1 --workers 5 --checkpoint-every 30s --keep 4 \
-                   --checkpoints s3://b/x --restarts 1 --connect-deadline 20 --quiet --target 0.9 --data d \
-                   --worker-program w";
-    let flags = train(all).unwrap();
-    let expected = Changes {
-        servers: Some(3),
-        shards_per_server: Some(2),
-        replicas: Some(1),
-        workers: Some(5),
-        every: Some(Every::Seconds(30)),
-        keep: Some(4),
-        ..Changes::default()
-    };
-    assert_eq!((flags.changes, flags.checkpoints.as_deref()), (expected, Some("s3://b/x")));
-    let changes = train("--resume runs/x --passes 16 --rate 0.01 --schedule constant").unwrap().changes;
-    assert_eq!((changes.passes, changes.rate), (Some(16.0), Some(RateFlag::Value(0.01))));
-    for (flag, why) in [
-        ("--from y", "the run goes on as it was begun"),
-        ("--seed 2", "the run goes on as it was begun"),
-        ("--mode sync", "the run goes on as it was begun"),
-        ("--clients 3", "the run goes on as it was begun"),
-        ("--workers-max 3", "the run goes on as it was begun"),
-        ("--step-time const:1ms", "the run goes on as it was begun"),
-        ("--name y", "the run keeps its name and its directory"),
-        ("--run-dir y", "the run keeps its name and its directory"),
-        ("--plan y", "the run has its own plan"),
+fn old_names_are_hidden_aliases_of_the_standard_ones() {
+    let help = parse_line("windlass train --help").unwrap_err();
+    for (old, new, value) in [
+        ("rate", "lr", "0.5"),
+        ("passes", "epochs", "2"),
+        ("batch", "batch-size", "8"),
+        ("local-rate", "local-lr", "0.5"),
+        ("local-rate-decay", "local-lr-decay", "0.5"),
+        ("local-passes", "local-epochs", "2"),
+        ("warm-up", "warmup", "0.5"),
+        ("every", "sync-every", "5"),
+        ("from", "init-from", "run"),
+        ("dropout", "client-dropout", "0.5"),
+        ("weights", "client-weighting", "uniform"),
+        ("staleness-rate", "staleness-scaling", "inverse"),
+        ("join-deadline", "join-timeout", "15"),
+        ("rejoin-deadline", "rejoin-timeout", "15"),
+        ("stall-deadline", "stall-timeout", "15"),
+        ("connect-deadline", "connect-timeout", "15"),
     ] {
-        let error = train(&format!("{flag} --resume runs/x")).unwrap_err();
-        let name = flag.split(' ').next().unwrap();
-        let sentence = format!("'--resume <RUN_DIR>' cannot be used with '{name}': {why}");
-        assert!(error.contains(&sentence), "{error}");
+        let (_, given) = parse_line(&format!("windlass train --{old} {value}")).unwrap();
+        assert_eq!(given.value(new), Some(value), "--{old}");
+        assert!(help.contains(&format!("--{new} <")) && !help.contains(&format!("--{old} ")), "--{old}");
     }
 }
 
 #[test]
-fn a_stored_plan_says_itself_when_checkpoints_are_kept() {
-    for flag in ["--checkpoint-every 30s", "--keep 3", "--seed 2"] {
-        let error = train(&format!("--plan p.toml {flag}")).unwrap_err();
-        let name = flag.split(' ').next().unwrap();
-        assert!(error.contains(&format!("'{name}': the plan says that")), "{error}");
+fn short_help_fits_in_50_lines_and_ends_with_examples() {
+    for name in ["train", "join", "compare", "flower", "plan", "bench machine"] {
+        let line = format!("windlass {name} -h");
+        let help = command().term_width(80).try_get_matches_from(line.split(' ')).unwrap_err().to_string();
+        assert!(help.lines().count() <= 50, "{help}");
+        assert!(help.lines().last().unwrap().contains(&format!("windlass {name}")), "{help}");
     }
-    // Where they are kept is no matter of the plan.
-    assert!(train("--plan p.toml --checkpoints d").unwrap().checkpoints.is_some());
 }
 
 #[test]
-fn other_machines_are_waited_for_longer_than_other_processes() {
-    let joined = parse("windlass join runs/x --rejoin-deadline 9 --workers 3".split(' ')).unwrap();
-    let Command::Join(joined) = joined.command else { panic!("{joined:?} is not to join") };
-    let deadlines = |train: &TrainFlags| {
-        let recipe = &train.source.recipe;
-        (recipe.join_deadline, recipe.rejoin_deadline, train.connect_deadline)
+fn timeouts_take_units_or_bare_seconds_and_are_longer_across_nodes() {
+    let timeouts = |line| {
+        let train = match parse_line(line).unwrap().0 {
+            Command::Train(train) => *train,
+            Command::Join(join) => join.train,
+            other => panic!("{other:?}"),
+        };
+        let cluster = train.source.training.cluster;
+        (cluster.join_timeout, cluster.rejoin_timeout, train.connect_timeout)
     };
-    assert_eq!((joined.run.to_str(), joined.train.changes.workers), (Some("runs/x"), Some(3)));
-    assert_eq!(deadlines(&joined.train), (600, 9, 600));
-    assert_eq!(deadlines(&train("").unwrap()), (60, 30, 10));
-}
-
-#[test]
-fn names_that_other_programs_give_a_flag_lead_to_it() {
-    for (given, ours) in [
-        ("--lr", "'--rate'"),
-        ("--epochs", "'--passes'"),
-        ("--batch-size", "'--batch'"),
-        ("--learning-rate", "'--rate'"),
-    ] {
-        let error = train(&format!("{given} 1")).unwrap_err();
-        assert!(error.contains("tip: ") && error.contains(ours) && !error.contains("decay"), "{error}");
-    }
-    let misspelt = train("--ratee 1").unwrap_err();
-    assert!(
-        misspelt.contains("similar argument exists: '--rate'") && !misspelt.contains("'-- "),
-        "{misspelt}"
+    assert_eq!(timeouts("windlass train"), (60, 30, 10));
+    assert_eq!(
+        timeouts("windlass train --join-timeout 1h --rejoin-timeout 15 --connect-timeout 10min"),
+        (3600, 15, 600)
     );
+    assert_eq!(timeouts("windlass join run"), (600, 300, 600));
+}
+
+#[test]
+fn names_from_other_tools_get_a_tip() {
+    let error = parse_line("windlass train --momentum 0.9").unwrap_err();
+    assert!(error.contains("tip: set the momentum on the optimizer"), "{error}");
+    let misspelled = parse_line("windlass train --epochss 1").unwrap_err();
+    assert!(misspelled.contains("'--epochs'") && !misspelled.contains("'-- "), "{misspelled}");
 }

@@ -1,4 +1,4 @@
-//! The program `windlass-ps`: one parameter-server process.
+//! The `windlass-ps` command: one parameter server.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Parser, ValueEnum};
+use windlass_common::duration;
 use windlass_common::exit::{self, Exit};
 use windlass_common::ids::ServerId;
 use windlass_common::plan::Plan;
@@ -15,77 +16,64 @@ use windlass_process::{Failure, OrExit, interrupted, log_to_stderr, report, sett
 use windlass_ps::{MODEL_FILE, Options, ServerRole, has_begun, serve};
 use windlass_transport::{Identity, Role};
 
-/// Holds a part of a model's variables and applies what workers push.
+/// Run one parameter server, which holds a part of the model and applies the workers' pushes
 ///
-/// Server 0 coordinates the run and needs its plan; every other server needs the coordinator's address. Given
-/// both, all servers have the same command. They may start in any order.
+/// Server 0 coordinates the run and needs --plan. Every other server needs --coordinator. If you pass both, all
+/// servers can use the same command. They may start in any order.
 #[derive(Debug, Parser)]
-#[command(name = "windlass-ps", version, after_help = exit::HELP)]
+#[command(name = "windlass-ps", version, max_term_width = 110, after_long_help = exit::HELP)]
 struct Flags {
-    /// This server's identity, a PEM file made by `windlass identities` [default: the text of one in the
-    /// environment variable WINDLASS_IDENTITY].
+    /// Identity file from `windlass identities` [default: the PEM text in WINDLASS_IDENTITY]
     #[arg(long, value_name = "FILE")]
     identity: Option<PathBuf>,
-
-    /// The run's plan, made by `windlass plan`. For server 0, which coordinates the run.
+    /// Plan file from `windlass plan`, for server 0
     #[arg(long, value_name = "FILE", required_unless_present = "coordinator")]
     plan: Option<PathBuf>,
-
-    /// Where server 0 is reached, or a file that says so, whose path has a slash. For every other server.
+    /// Address of server 0, for the other servers
+    ///
+    /// A value with a slash is the path of a file that contains the address.
     #[arg(long, value_name = "HOST:PORT")]
     coordinator: Option<String>,
-
-    /// Where to listen, by name or address; port 0 takes any that is free. The first line of output tells which.
+    /// Address to listen on
+    ///
+    /// Port 0 picks a free port. The first line of output reports the address.
     #[arg(long, value_name = "HOST:PORT", default_value = "0.0.0.0:7171", value_parser = windlass_process::listen_address)]
     listen: SocketAddr,
-
-    /// Where workers reach this server, if not at the address it is seen at and the port it listens on.
+    /// Address at which workers reach this server [default: its source address and listening port]
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Option<String>,
-
-    /// Where the run leaves its plan, log, model and summary [default: runs/NAME]. For server 0.
+    /// Output directory of server 0 [default: runs/NAME]
     #[arg(long, value_name = "DIR", requires = "plan")]
     run_dir: Option<PathBuf>,
-
-    /// Go on with the run in --run-dir from its newest sound checkpoint, or from its beginning if it has
-    /// none. With --resume=auto a run that was not begun begins, and one that is complete is left alone, with
-    /// exit code 0. For server 0.
-    #[arg(
-        long,
-        value_name = "WHEN",
-        value_enum,
-        num_args = 0..=1,
-        require_equals = true,
-        default_missing_value = "begun",
-        requires = "plan"
-    )]
+    /// Resume the run in --run-dir from its latest valid checkpoint, on server 0
+    ///
+    /// A run without checkpoints starts over.
+    #[arg(long, value_name = "WHEN", value_enum, num_args = 0..=1, require_equals = true,
+          default_missing_value = "begun", requires = "plan")]
     resume: Option<ResumeWhen>,
-
-    /// Where checkpoints are kept: a folder that every server can reach, or s3://BUCKET/PREFIX, gs:// or
-    /// az:// in a build with --features object-store [default: RUN_DIR/checkpoints]. For server 0.
+    /// Checkpoint location, on server 0 [default: RUN_DIR/checkpoints]
+    ///
+    /// A directory that every server can reach, or s3://BUCKET/PREFIX, gs://... or az://... in a build with
+    /// object stores.
     #[arg(long, value_name = "LOCATION", requires = "plan")]
     checkpoints: Option<String>,
-
-    /// How long to try to reach the coordinator, in seconds.
-    #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
-    connect_deadline: u64,
-
-    /// With how many threads this server's shards apply large slices (from 2^20 values); with 1, each on its
-    /// own.
-    #[arg(long, value_name = "THREADS", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=64))]
+    /// How long to try to reach the coordinator
+    #[arg(long, alias = "connect-deadline", value_name = "TIME", default_value = "10s", value_parser = duration::parse_timeout)]
+    connect_timeout: u64,
+    /// Threads for updating large slices (2^20 parameters or more)
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=64))]
     apply_threads: u64,
-
-    /// End when standard input ends, and with it the process that started this one.
+    /// Exit when standard input closes, for example because the parent process has died
     #[arg(long)]
     exit_with_stdin: bool,
 }
 
-/// When the run in the run directory is gone on with.
+/// When to resume the run in the run directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum ResumeWhen {
-    /// It was begun; otherwise the server refuses to start
+    /// Resume, and fail if the run has never started
     Begun,
-    /// It was begun; otherwise it begins
+    /// Resume if the run has started, start it otherwise, and exit with code 0 if it is complete
     Auto,
 }
 
@@ -102,7 +90,7 @@ fn run(flags: Flags) -> Result<(), Failure> {
     let is_first = identity.role() == Role::Server(ServerId(0));
     let mut advertise = flags.advertise;
     let part = match (flags.plan, flags.coordinator) {
-        // With both, the identity says who coordinates the run.
+        // With both, the identity decides which server coordinates the run.
         (Some(_), Some(coordinator)) if !is_first => ServerRole::Shards { coordinator },
         (Some(path), coordinator) => {
             advertise = advertise.or(coordinator.filter(|address| !address.contains('/')));
@@ -111,7 +99,7 @@ fn run(flags: Flags) -> Result<(), Failure> {
             let plan = Plan::parse(&text).with_context(name).or_exit(Exit::Input)?;
             let run_directory = flags.run_dir.unwrap_or_else(|| PathBuf::from("runs").join(&plan.name));
             if flags.resume == Some(ResumeWhen::Auto) && run_directory.join(MODEL_FILE).exists() {
-                eprintln!("{} holds a complete run: there is nothing to do", run_directory.display());
+                eprintln!("{} holds a complete run, so there is nothing to do", run_directory.display());
                 return Ok(());
             }
             let resume = match flags.resume {
@@ -130,7 +118,7 @@ fn run(flags: Flags) -> Result<(), Failure> {
         listen: flags.listen,
         advertise,
         part,
-        connect_deadline: Duration::from_secs(flags.connect_deadline),
+        connect_deadline: Duration::from_secs(flags.connect_timeout),
         apply_threads: flags.apply_threads as usize,
     };
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -140,7 +128,7 @@ fn run(flags: Flags) -> Result<(), Failure> {
         .or_exit(Exit::System)?;
     runtime.block_on(async {
         let ready = |address| {
-            // The process that started this one may have closed the pipe. The server works all the same.
+            // The parent may have closed the pipe, which is no reason to stop.
             let _ = writeln!(std::io::stdout(), "listening on {address}");
         };
         serve(options, ready, interrupted(flags.exit_with_stdin)).await

@@ -1,4 +1,4 @@
-//! The program `windlass-worker`: one computing process.
+//! The `windlass-worker` command: one worker.
 
 #[path = "../evaluation/mnist.rs"]
 mod mnist;
@@ -8,37 +8,33 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
-use windlass_common::exit;
+use windlass_common::{duration, exit};
 use windlass_process::{Failure, interrupted, log_to_stderr, report, settle};
 use windlass_transport::Identity;
 use windlass_worker::client::{JoinOptions, Patience};
 use windlass_worker::training::{TrainingOptions, train};
 
-/// Computes gradients on its share of the data and trains a model together with others.
+/// Run one worker, which trains a built-in model on its partition of the data
 ///
-/// It receives the run's plan from the coordinator, and may be started before it.
+/// The worker receives the plan from server 0, and may start before it.
 #[derive(Debug, Parser)]
-#[command(name = "windlass-worker", version, after_help = exit::HELP)]
+#[command(name = "windlass-worker", version, max_term_width = 110, after_long_help = exit::HELP)]
 struct Flags {
-    /// This worker's identity, a PEM file made by `windlass identities` [default: the text of one in the
-    /// environment variable WINDLASS_IDENTITY].
+    /// Identity file from `windlass identities` [default: the PEM text in WINDLASS_IDENTITY]
     #[arg(long, value_name = "FILE")]
     identity: Option<PathBuf>,
-
-    /// Where server 0 is reached, or a file that says so, whose path has a slash.
+    /// Address of server 0
+    ///
+    /// A value with a slash is the path of a file that contains the address.
     #[arg(long, value_name = "HOST:PORT")]
     coordinator: String,
-
-    /// Where this machine has the data: a folder of IDX files, a folder with train.csv and test.csv, or a CSV
-    /// file [default: the path in the plan].
+    /// CSV file or data directory on this machine [default: the path in the plan]
     #[arg(long, value_name = "PATH")]
     data: Option<PathBuf>,
-
-    /// How long to try to reach the coordinator and each server, in seconds.
-    #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
-    connect_deadline: u64,
-
-    /// End when standard input ends, and with it the process that started this one.
+    /// How long to try to reach the coordinator and each server
+    #[arg(long, alias = "connect-deadline", value_name = "TIME", default_value = "10s", value_parser = duration::parse_timeout)]
+    connect_timeout: u64,
+    /// Exit when standard input closes, for example because the parent process has died
     #[arg(long)]
     exit_with_stdin: bool,
 }
@@ -54,7 +50,7 @@ fn main() -> ExitCode {
 fn run(flags: Flags) -> Result<(), Failure> {
     let identity = Identity::given(flags.identity.as_deref());
     let identity = identity.map_err(|error| Failure::of(error.exit(), error))?;
-    let connect_deadline = Duration::from_secs(flags.connect_deadline);
+    let connect_deadline = Duration::from_secs(flags.connect_timeout);
     let join = JoinOptions {
         coordinator: flags.coordinator,
         identity,

@@ -10,7 +10,7 @@ use windlass_worker::observer::{Observer, Seen};
 use crate::args::WatchFlags;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::evaluation::dataset;
-use crate::evaluation::evaluator::{EvalBackend, Evaluator, Scored};
+use crate::evaluation::evaluator::{EvalEvent, Evaluator};
 use crate::launcher::signals::Interrupts;
 use crate::run_dir::discovery::RunAddress;
 use crate::ui::progress::ProgressReporter;
@@ -31,13 +31,13 @@ pub(crate) async fn run(flags: WatchFlags) -> Outcome<()> {
 }
 
 async fn watch(flags: &WatchFlags, address: &RunAddress) -> Outcome<()> {
-    let mut show = ProgressReporter::new(flags.quiet);
-    show.step(&format!("connecting to the run at {}", address.coordinator));
-    let timeout = Duration::from_secs(flags.connect_deadline);
+    let mut progress = ProgressReporter::new(flags.quiet);
+    progress.set_activity(&format!("connecting to the run at {}", address.coordinator));
+    let timeout = Duration::from_secs(flags.connect_timeout);
     let connected = Observer::connect(&address.coordinator, &address.identity, timeout).await;
     let (mut statuses, reader) = connected.or_exit(Exit::Network)?;
     let plan = statuses.plan().clone();
-    show.about(&plan);
+    progress.set_plan(&plan);
     let mut evaluator = match &flags.data {
         None => {
             // Servers would wait for this observer to fetch its snapshots.
@@ -48,28 +48,28 @@ async fn watch(flags: &WatchFlags, address: &RunAddress) -> Outcome<()> {
             let (loader_plan, data) = (plan.clone(), data.clone());
             let loading = tokio::task::spawn_blocking(move || dataset::of_plan(&loader_plan, Some(&data)));
             let scorer = loading.await.or_fail(Exit::System, "could not load the data")??;
-            Some(Evaluator::start(EvalBackend::Model(Arc::new(scorer)), plan.clone(), reader, 0)?)
+            Some(Evaluator::start(Arc::new(scorer), plan.clone(), reader, 0)?)
         }
     };
     let stop = loop {
         tokio::select! {
             seen = statuses.next() => match seen.or_fail(Exit::Network, "lost the connection to the run")? {
-                Seen::Status(status) => show.status(&status),
+                Seen::Status(status) => progress.show_status(&status),
                 Seen::Stopped(stop) => break stop,
             },
-            scored = next_or_pending(&mut evaluator) => match scored {
-                Some(scored) => show.scored(&scored),
+            event = next_or_pending(&mut evaluator) => match event {
+                Some(event) => progress.show_evaluation(&event),
                 None => evaluator = None,
             },
         }
     };
     // Show evaluations that are still in progress, but not the errors caused by the servers exiting.
-    while let Some(scored) = next_or_none(&mut evaluator).await {
-        if !matches!(scored, Scored::Lost(_) | Scored::Failed(_)) {
-            show.scored(&scored);
+    while let Some(event) = next_or_none(&mut evaluator).await {
+        if !matches!(event, EvalEvent::Lost(_) | EvalEvent::Failed(_)) {
+            progress.show_evaluation(&event);
         }
     }
-    show.clear();
+    progress.clear();
     match stop {
         Stop::Completed => crate::ui::print(&format!("run {} completed\n", plan.name)),
         Stop::Failed { reason, .. } => {
@@ -79,7 +79,7 @@ async fn watch(flags: &WatchFlags, address: &RunAddress) -> Outcome<()> {
 }
 
 /// The next evaluation result. Never resolves if there is no evaluator.
-async fn next_or_pending(evaluator: &mut Option<Evaluator>) -> Option<Scored> {
+async fn next_or_pending(evaluator: &mut Option<Evaluator>) -> Option<EvalEvent> {
     match evaluator {
         Some(evaluator) => evaluator.next().await,
         None => std::future::pending().await,
@@ -87,6 +87,6 @@ async fn next_or_pending(evaluator: &mut Option<Evaluator>) -> Option<Scored> {
 }
 
 /// The next evaluation result; `None` if there is no evaluator.
-async fn next_or_none(evaluator: &mut Option<Evaluator>) -> Option<Scored> {
+async fn next_or_none(evaluator: &mut Option<Evaluator>) -> Option<EvalEvent> {
     evaluator.as_mut()?.next().await
 }

@@ -1,250 +1,454 @@
-//! Tests the plans that flags make: the documented defaults, and refusals that name the flag.
+//! Tests the plans that flags produce, and the errors for flags that do not apply.
 
-use windlass_common::plan::{StalenessScaling, Weights};
+use std::collections::BTreeSet;
 
+use clap::Args;
+use windlass_common::exit::Exit;
+use windlass_common::layout::{Initial, Variable};
+use windlass_common::optimizer::Optimizer;
+use windlass_common::plan::{Every, Fedavg, LogKeeps, Membership, Mode, Plan, StalenessScaling, Weights};
+use windlass_common::schedule::{Schedule, Shape};
+
+use super::rules::{OnResume, RULES};
 use super::*;
-use crate::args::Command;
+use crate::args::{self, Command, SourceFlags};
+use crate::error::Outcome;
 
-fn source(flags: &[&str]) -> SourceFlags {
-    let cli = crate::args::parse(["windlass", "train"].iter().chain(flags)).unwrap();
-    let Command::Train(train) = cli.command else { unreachable!() };
-    train.source
+fn config(flags: &str) -> RunConfig {
+    let (command, given) = args::parse(format!("windlass train {flags}").split_whitespace()).unwrap();
+    let Command::Train(train) = command else { unreachable!() };
+    RunConfig::new(&train.source, given).unwrap().with_init_from(train.init_from)
 }
 
-fn plan(flags: &[&str]) -> Outcome<Plan> {
-    plan_of(&source(flags).recipe, "run")
+fn draft(flags: &str) -> Plan {
+    config(flags).draft("run").unwrap()
 }
 
-fn refusal(flags: &[&str]) -> String {
-    let failure = plan(flags).unwrap_err();
-    assert_eq!(failure.exit, Exit::Usage);
-    failure.message()
+fn usage_error<T: std::fmt::Debug>(result: Outcome<T>) -> String {
+    let failure = result.unwrap_err();
+    assert_eq!(failure.exit, Exit::Usage, "{failure}");
+    failure.to_string()
+}
+
+#[track_caller]
+fn assert_rejected(flags: &str, part: &str) {
+    let error = usage_error(config(flags).draft("run"));
+    assert!(error.contains(part), "{flags}: {error}");
+}
+
+fn fedavg(plan: Plan) -> Fedavg {
+    let Mode::Fedavg(fedavg) = plan.mode else { panic!("{}", plan.mode) };
+    fedavg
+}
+
+fn script(elements: u64) -> ModelSpec {
+    ModelSpec { variables: vec![Variable::new("w", &[elements], Initial::Zeros)], ..ModelSpec::default() }
 }
 
 #[test]
-fn the_defaults_are_those_of_the_documentation() {
-    let plan = plan(&[]).unwrap();
+fn the_table_covers_exactly_the_flags_that_go_into_a_plan() {
+    let command = SourceFlags::augment_args(clap::Command::new("flags"));
+    let flags = command.get_arguments().filter_map(|flag| flag.get_long()).chain(["run-dir", "init-from"]);
+    assert_eq!(flags.collect::<BTreeSet<_>>(), RULES.iter().map(|rule| rule.flag).collect());
+}
+
+#[test]
+fn the_defaults_are_the_documented_ones() {
+    let plan = draft("");
     assert_eq!(plan.mode, Mode::Sync { backup: 0 });
     assert_eq!((plan.cluster.servers, plan.cluster.workers, plan.cluster.shards()), (2, 3, 2));
     assert_eq!((plan.training.batch, plan.training.passes, plan.seed), (64, 8.0, 1));
-    assert_eq!(plan.schedule, Schedule { rate: 0.3, ..Schedule::default() });
-    assert_eq!(plan.optimizer, Optimizer::default());
+    assert_eq!(
+        (plan.schedule, plan.optimizer),
+        (Schedule { rate: 0.3, ..Schedule::default() }, Optimizer::default())
+    );
+    assert_eq!((plan.checkpoints.every, plan.checkpoints.keep), (Every::Seconds(60), 2));
+    assert_eq!(config("").base_name(), "2nn-sync");
+    assert_eq!(config("--model mlp:784-30-10 --mode ssp").base_name(), "mlp-784-30-10-ssp");
 }
 
 #[test]
-fn rates_follow_the_optimizer_and_the_mode() {
-    let rate = |flags: &[&str]| plan(flags).unwrap().schedule.rate;
-    assert_eq!(rate(&["--workers", "1"]), 0.1);
-    assert_eq!(rate(&["--workers", "3"]), 0.3);
-    assert_eq!(rate(&["--workers", "9"]), 0.4);
-    assert_eq!(rate(&["--workers", "3", "--backup", "1"]), 0.2);
-    assert_eq!(rate(&["--mode", "async"]), 0.1);
-    assert_eq!(rate(&["--mode", "ssp"]), 0.1);
-    assert_eq!(rate(&["--optimizer", "momentum", "--workers", "2"]), 0.02);
-    assert_eq!(rate(&["--optimizer", "nesterov", "--mode", "async"]), 0.01);
-    assert_eq!(rate(&["--optimizer", "adam"]), 0.001);
-    assert_eq!(rate(&["--optimizer", "fedadam"]), 0.03);
-    assert_eq!(rate(&["--optimizer", "adagrad:weight_decay=0.1"]), 0.01);
-    assert_eq!(rate(&["--optimizer", "rmsprop", "--rate", "0.25"]), 0.25);
+fn the_default_learning_rate_follows_the_optimizer_and_the_mode() {
+    for (flags, lr) in [
+        ("--workers 1", 0.1),
+        ("--workers 9", 0.4),
+        ("--workers 3 --backup 1", 0.2),
+        ("--mode async", 0.1),
+        ("--mode softsync --buffer 2", 0.2),
+        ("--optimizer momentum --workers 2", 0.02),
+        ("--optimizer nesterov --mode ssp", 0.01),
+        ("--optimizer adam", 0.001),
+        ("--optimizer adagrad:weight_decay=0.1", 0.01),
+        ("--optimizer rmsprop --lr 0.25", 0.25),
+        ("--mode fedavg --optimizer momentum", 1.0),
+        ("--mode fedbuff --optimizer fedadam", 0.03),
+        ("--mode fedasync", 0.6),
+        ("-- script", 1.0),
+        ("--mode diloco -- script", 0.7),
+    ] {
+        assert_eq!(draft(flags).schedule.rate, lr, "{flags}");
+    }
 }
 
 #[test]
 fn modes_take_their_own_flags() {
-    let mode = |flags: &[&str]| plan(flags).unwrap().mode;
-    let none = StalenessScaling::None;
-    assert_eq!(
-        mode(&["--mode", "ssp"]),
-        Mode::Ssp { staleness: Some(4), scaling: none, compensation: None, in_flight: 1 }
-    );
-    assert_eq!(
-        mode(&["--mode", "ssp", "--staleness", "inf"]),
-        Mode::Ssp { staleness: None, scaling: none, compensation: None, in_flight: 1 }
-    );
-    assert_eq!(mode(&["--backup", "2"]), Mode::Sync { backup: 2 });
-    let inverse = Mode::Async { scaling: StalenessScaling::Inverse, compensation: None, in_flight: 1 };
-    assert_eq!(mode(&["--mode", "async", "--staleness-rate", "inverse"]), inverse);
-    let hinge = Mode::Async {
-        scaling: StalenessScaling::Hinge { a: 10.0, b: 4.0 },
-        compensation: None,
-        in_flight: 1,
+    let ssp = |staleness, compensation, in_flight| Mode::Ssp {
+        staleness,
+        scaling: StalenessScaling::None,
+        compensation,
+        in_flight,
     };
-    assert_eq!(mode(&["--mode", "async", "--staleness-rate", "hinge:10:4"]), hinge);
+    let scaled = |scaling| Mode::Async { scaling, compensation: None, in_flight: 1 };
+    for (flags, mode) in [
+        ("--backup 2", Mode::Sync { backup: 2 }),
+        ("--mode ssp", ssp(Some(4), None, 1)),
+        ("--mode ssp --staleness inf --in-flight 2", ssp(None, None, 2)),
+        ("--mode ssp --staleness 1 --compensate 0.04", ssp(Some(1), Some(0.04), 1)),
+        ("--mode async --staleness-scaling inverse", scaled(StalenessScaling::Inverse)),
+        ("--mode async --staleness-scaling hinge:10:4", scaled(StalenessScaling::Hinge { a: 10.0, b: 4.0 })),
+    ] {
+        let plan = draft(flags);
+        assert_eq!(plan.mode, mode, "{flags}");
+        assert_eq!(Plan::parse(&plan.to_text()).unwrap(), plan);
+    }
+    assert_eq!(draft("--mode async --compensate 0").mode.compensation(), None);
+    draft("--mode async --workers 256 --compensate 1");
 }
 
 #[test]
-fn overlap_is_on_unless_it_is_turned_off_and_is_no_part_of_what_is_trained() {
-    let (with, without) = (plan(&[]).unwrap(), plan(&["--no-overlap"]).unwrap());
+fn overlap_is_on_by_default_and_does_not_affect_training() {
+    let (with, without) = (draft(""), draft("--no-overlap"));
     assert_eq!((with.training.overlap, without.training.overlap), (true, false));
-    assert!(!with.to_text().contains("overlap"), "plans of before are plans with it");
+    assert!(!with.to_text().contains("overlap"), "released plans have no such key");
     assert_eq!(Plan::parse(&without.to_text()).unwrap(), without);
     assert_eq!(with.differs_in_training(&without), None);
 }
 
 #[test]
-fn compensation_is_a_number_of_async_and_ssp() {
-    let none = StalenessScaling::None;
-    let with = |mode: &str, lambda: &str| plan(&["--mode", mode, "--compensate", lambda]);
-    let compensation = Some(0.04);
+fn fedavg_has_the_documented_defaults() {
+    let with = |flags: &str| fedavg(draft(&format!("--mode fedavg --clients 100 {flags}")));
+    let default = with("");
+    assert_eq!((default.cohort, default.asked, default.quorum, default.deadline_ms), (10, 10, 10, None));
+    assert_eq!((default.local.batch, default.local.passes, default.local.rate), (Some(10), 1, 0.1));
     assert_eq!(
-        with("async", "0.04").unwrap().mode,
-        Mode::Async { scaling: none, compensation, in_flight: 1 }
+        ["0", "1", "0.125"].map(|fraction| with(&format!("--fraction {fraction}")).cohort),
+        [1, 100, 13]
     );
-    let ssp = with("ssp", "0.04").unwrap();
-    assert_eq!(ssp.mode, Mode::Ssp { staleness: Some(4), scaling: none, compensation, in_flight: 1 });
-    assert_eq!(Plan::parse(&ssp.to_text()).unwrap(), ssp);
-    assert_eq!(with("async", "0").unwrap().mode.compensation(), None);
-    for lambda in ["-1", "nan", "inf", "1e39"] {
-        let sentence = with("async", lambda).unwrap_err().message();
-        assert!(sentence.starts_with("--compensate is"), "{sentence}");
-        assert!(sentence.contains("a finite number from 0 on"), "{sentence}");
-    }
-    let many = |workers, more: &[&'static str]| {
-        let flags = ["--mode", "async", "--workers", workers];
-        plan(&flags.iter().chain(more).copied().collect::<Vec<_>>())
-    };
-    assert!(many("256", &["--compensate", "1"]).is_ok() && many("257", &[]).is_ok());
-    let sentence = many("257", &["--compensate", "1"]).unwrap_err().message();
-    assert!(sentence.contains("each shard keeps a version for each of them, 256 at most"), "{sentence}");
+    let timed = with("--round-deadline 1.5s --ask 13");
+    assert_eq!((timed.quorum, timed.deadline_ms, timed.asked), (5, Some(1500), 13));
+    assert_eq!(with("--batch-size inf").local.batch, None);
+    let weights = ["", "--sampler by-size", "--sampler by-size --client-weighting examples"]
+        .map(|flags| with(flags).weights);
+    assert_eq!(weights, [Weights::Examples, Weights::Uniform, Weights::Examples]);
+    assert_eq!(fedavg(draft("--mode fedavg --clients 100000 --cohort 16384 --servers 1")).asked, 16_384);
+    assert_eq!(draft("--mode fedavg").schedule, Schedule { rate: 1.0, warm_up: 0.0, shape: Shape::Constant });
 }
 
 #[test]
-fn two_gradients_are_in_flight_in_async_and_ssp() {
-    let with = |flags: &[&'static str]| plan(&[flags, &["--in-flight", "2"]].concat());
-    let (scaling, compensation, in_flight) = (StalenessScaling::None, None, 2);
-    let asynchronous = with(&["--mode", "async"]).unwrap();
-    assert_eq!(asynchronous.mode, Mode::Async { scaling, compensation, in_flight });
-    assert_eq!(Plan::parse(&asynchronous.to_text()).unwrap(), asynchronous);
-    let ssp = with(&["--mode", "ssp", "--staleness", "1"]).unwrap();
-    assert_eq!(ssp.mode, Mode::Ssp { staleness: Some(1), scaling, compensation, in_flight });
-    assert_eq!(with(&["--mode", "ssp", "--staleness", "inf"]).unwrap().mode.in_flight(), 2);
-    assert_eq!(plan(&["--mode", "async", "--in-flight", "1"]).unwrap(), plan(&["--mode", "async"]).unwrap());
-    let sentence = with(&["--mode", "ssp", "--staleness", "0"]).unwrap_err().message();
+fn diloco_is_a_preset_that_flags_override() {
+    let plan = draft("--mode diloco --push-codec bf16 --in-flight 2 -- script");
+    let interval = plan.training.interval.unwrap();
     assert_eq!(
-        sentence,
-        "--in-flight is 2; in ssp it takes a bound of 1 at least: --staleness 1, or --in-flight 1"
+        (plan.mode, interval.every, interval.in_flight),
+        (Mode::Sync { backup: 0 }, Every::Steps(100), 2)
     );
-    assert!(refusal(&["--mode", "async", "--in-flight", "3"]).contains("1 or 2 is possible"));
-    assert!(refusal(&["--in-flight", "2"]).starts_with("--in-flight is for modes"));
-    assert!(refusal(&["--mode", "batchsync", "--in-flight", "1"]).contains("batchsync does not"));
-    assert!(refusal(&["--mode", "fedasync", "--clients", "3", "--in-flight", "2"]).contains("fedasync does"));
+    assert_eq!(
+        (plan.optimizer.name(), plan.cluster.membership),
+        ("nesterov", Membership::Elastic { workers_max: 3 })
+    );
+    assert_eq!([plan.codecs.push, plan.codecs.pull].map(|codec| codec.to_string()), ["bf16", "int8"]);
 }
 
 #[test]
-fn flags_that_contradict_each_other_are_refused() {
-    assert!(refusal(&["--staleness", "4"]).starts_with("--staleness is the bound of --mode ssp"));
-    assert!(refusal(&["--mode", "async", "--staleness", "4"]).starts_with("--staleness"));
-    assert!(refusal(&["--mode", "async", "--backup", "1"]).starts_with("--backup"));
-    assert!(refusal(&["--mode", "ssp", "--backup", "0"]).starts_with("--backup"));
-    assert!(refusal(&["--staleness-rate", "inverse"]).starts_with("--staleness-rate"));
-    assert!(refusal(&["--compensate", "0.04"]).starts_with("--compensate is for modes"));
-    assert!(refusal(&["--mode", "softsync", "--compensate", "0"]).contains("softsync does not"));
-    assert!(
-        refusal(&["--mode", "fedasync", "--clients", "3", "--compensate", "1"]).contains("fedasync does")
-    );
-    assert!(refusal(&["--backup", "3"]).contains("with 3 workers at most 2 may be left out"));
-    let both = ["--optimizer", "sgd:weight_decay=0.1", "--weight-decay", "0.2"];
-    assert!(refusal(&both).contains("contradict each other"));
-    assert!(refusal(&["--weight-decay=-1"]).contains("weight_decay"));
-    let none = ["--optimizer", "fedyogi", "--weight-decay", "0.1"];
-    assert!(refusal(&none).starts_with("--weight-decay is not for --optimizer fedyogi"));
-}
-
-#[test]
-fn what_is_out_of_range_is_named_by_its_flag() {
-    for (flag, value) in [
-        ("--workers", "0"),
-        ("--servers", "0"),
-        ("--batch", "0"),
-        ("--passes", "0"),
-        ("--passes", "nan"),
-        ("--seed", "18446744073709551615"),
-        ("--evaluate-every", "0"),
-        ("--shards-per-server", "65"),
+fn flags_that_would_have_no_effect_are_rejected() {
+    for (flags, part) in [
+        ("--staleness 4", "`--staleness` requires `--mode ssp`"),
+        ("--mode ssp --backup 0", "`--backup` requires `--mode sync`"),
+        ("--staleness-scaling inverse", "`--staleness-scaling` requires"),
+        ("--mode softsync --compensate 0", "no effect in softsync"),
+        ("--mode fedasync --in-flight 2", "`--in-flight` requires `--mode async|ssp`"),
+        ("--rounds 5", "`--rounds` requires `--mode fedavg`"),
+        ("--mode fedbuff --fraction 0.5", "`--fraction` requires"),
+        ("--mode async --local-epochs 2", "`--local-epochs` requires `--mode fedavg|fedbuff|fedasync`"),
+        ("--mode fedavg --buffer 2", "`--buffer` requires"),
+        ("--batch-size inf", "`--batch-size inf` requires"),
+        ("--workers-max 5", "requires `--membership elastic`"),
+        ("--mode diloco", "require a script"),
+        ("--sync-every 5", "require a script"),
+        ("--epochs 1 -- script", "`--epochs` cannot be used with a script"),
+        ("--validation 9 -- script", "`--validation` cannot be used with a script"),
+        ("--lr 0.1 -- script", "outer optimizer"),
+        ("--lr auto", "requires `windlass compare`"),
+        ("--optimizer fedyogi --weight-decay 0.1", "does not support `--weight-decay`"),
     ] {
-        let sentence = refusal(&[flag, value]);
-        assert!(sentence.starts_with(flag), "{sentence}");
+        assert_rejected(flags, part);
     }
-    assert!(refusal(&["--rate", "0"]).contains("its peak must lie between"));
-    assert!(refusal(&["--warm-up", "1"]).contains("warm-up"));
-    let failure = prepare(&source(&["--name", "a/b"]), "a/b").unwrap_err();
-    assert!(failure.message().starts_with("--name is"), "{}", failure.message());
+    // These ask for nothing, and released versions accept them in any mode.
+    assert_eq!(
+        draft("--local-epochs 1 --proximal 0.0 --sampler uniform --client-weighting examples"),
+        draft("")
+    );
+}
+
+#[test]
+fn invalid_values_are_rejected_by_flag() {
+    for flags in [
+        "--workers 0",
+        "--servers 0",
+        "--epochs 0",
+        "--epochs nan",
+        "--batch-size 0",
+        "--seed 18446744073709551615",
+        "--evaluate-every 0",
+        "--shards-per-server 65",
+        "--backup 3",
+        "--clients 2",
+        "--compensate nan --mode async",
+        "--compensate 1 --mode async --workers 257",
+        "--in-flight 3 --mode async",
+        "--in-flight 2 --mode ssp --staleness 0",
+        "--quorum 4 --mode fedavg",
+        "--fraction 2 --mode fedavg",
+        "--rounds 2 --epochs 3 --mode fedavg",
+        "--optimizer adam --mode fedasync",
+        "--weight-decay 0.2 --optimizer sgd:weight_decay=0.1",
+        "--weight-decay -1",
+    ] {
+        assert_rejected(flags, flags.split(' ').next().unwrap());
+    }
+    for flags in ["--lr 0", "--warmup 1"] {
+        usage_error(config(flags).draft("run"));
+    }
+    assert!(usage_error(config("").draft("a/b")).contains("--name"));
 }
 
 #[test]
 fn a_stored_plan_excludes_the_flags_that_it_answers() {
-    let parse =
-        |flags: &[&str]| crate::args::parse(["windlass", "train", "--plan", "p.toml"].iter().chain(flags));
-    for flags in [
-        ["--model", "2nn"],
-        ["--mode", "sync"],
-        ["--seed", "1"],
-        ["--warm-up", "0.1"],
-        ["--rounds", "5"],
-        ["--clients", "9"],
-        ["--dropout", "0.1"],
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("plan.toml");
+    std::fs::write(&file, draft("--seed 7").to_text()).unwrap();
+    let with = |flags: &str| format!("--plan {} {flags}", file.display());
+    for flags in ["--model 2nn", "--mode sync", "--seed 1", "--keep 3", "--rounds 5", "--client-dropout 0.1"]
+    {
+        assert_rejected(&with(flags), "cannot be used with `--plan`");
+    }
+    assert_eq!(draft(&with("--name x --run-dir x --restarts 0 --data x --checkpoints x")).seed, 7);
+}
+
+#[test]
+fn a_script_decides_how_many_clients_there_are_to_select_from() {
+    let config = config("--mode fedavg --workers 2 --cohort 10 --quorum 5 -- script");
+    config.draft("run").unwrap();
+    let plan = |clients| {
+        config.plan("run", Some(&ModelSpec { clients: Some(clients), rounds: Some(3), ..script(999) }))
+    };
+    let rounds = fedavg(plan(100).unwrap().plan);
+    assert_eq!((rounds.rounds, rounds.cohort, rounds.quorum), (3, 10, 5));
+    assert!(usage_error(plan(4)).contains("--cohort"));
+}
+
+#[test]
+fn a_tiny_model_gets_one_server_unless_more_are_asked_for() {
+    let servers = |config: RunConfig, elements| {
+        config.plan("run", Some(&script(elements))).map(|p| p.plan.cluster.servers)
+    };
+    for ranks in [None, Some(3)] {
+        let config = |flags| ranks.map_or(config(flags), |ranks| config(flags).with_ranks(ranks).unwrap());
+        assert_eq!([4, 9999].map(|elements| servers(config("-- script"), elements).unwrap()), [1, 2]);
+        usage_error(servers(config("--servers 2 -- script"), 4));
+    }
+}
+
+#[test]
+fn a_resumed_run_takes_the_flags_that_may_change() {
+    let before = draft("--workers 2");
+    assert_eq!(config("").resumed_draft(&before).unwrap(), before);
+    let plan = config("--epochs 16 --lr 0.01 --schedule constant").resumed_draft(&before).unwrap();
+    assert_eq!((plan.training.passes, plan.schedule.rate), (16.0, 0.01));
+    assert_eq!(before.clone().paced_as(&plan), plan);
+
+    let flags = "--servers 3 --shards-per-server 2 --workers 5 --checkpoint-every 9steps --keep 7 --log all --lease 1min";
+    let plan = config(&format!("{flags} --replicas 1")).resumed_draft(&before).unwrap();
+    let cluster = plan.cluster;
+    assert_eq!(
+        (cluster.shards(), cluster.workers, plan.clients.count, cluster.replicas, cluster.lease_s),
+        (6, 5, 5, 1, 60)
+    );
+    assert_eq!(
+        (plan.checkpoints.every, plan.checkpoints.keep, plan.log),
+        (Every::Steps(9), 7, LogKeeps::All)
+    );
+    assert_eq!(before.differs_in_training(&plan), None);
+    let elastic = draft("--workers 2 --membership elastic");
+    let plan = config(flags).resumed_draft(&elastic).unwrap();
+    assert_eq!(
+        (plan.cluster.workers_max(), plan.clients.count, elastic.differs_in_training(&plan)),
+        (5, 5, None)
+    );
+}
+
+#[test]
+fn a_resumed_run_rejects_what_it_cannot_change() {
+    for (first, again, part) in [
+        ("", "--rounds 3", "`--rounds` requires `--mode fedavg`"),
+        ("", "--lr auto", "requires `windlass compare`"),
+        ("", "--local-lr 1", "`--local-lr` requires"),
+        ("", "--init-from x", "cannot be used with `--resume`"),
+        ("", "--run-dir x", "cannot be used with `--resume`"),
+        ("", "--workers 0", "--workers"),
+        ("", "-- script", "not a script"),
+        ("-- script", "", "does not train a built-in model"),
+        ("--backup 2", "--workers 2", "--backup"),
+        ("--clients 4", "--workers 5", "only 4 clients"),
+        ("--mode fedasync", "--workers 4", "only 3 clients"),
+        ("--partition own", "--workers 1", "all 3 workers are needed"),
+        ("--clients 9 --membership elastic --workers-max 4", "--workers 5", "--workers-max 4"),
     ] {
-        let error = parse(&flags).unwrap_err();
-        assert_eq!(error.kind(), clap::error::ErrorKind::ArgumentConflict, "{flags:?}");
-        assert_eq!(error.exit_code(), 2);
-    }
-    for flags in [["--name", "x"], ["--run-dir", "x"], ["--restarts", "0"], ["--data", "x"]] {
-        parse(&flags).unwrap();
+        let error = usage_error(config(again).resumed_draft(&draft(first)));
+        assert!(error.contains(part), "{again}: {error}");
     }
 }
 
+/// For each flag that is fixed for the life of a run: the flags that it needs, and two values.
 #[test]
-fn federated_rounds_have_the_defaults_of_the_documentation() {
-    let mode = |flags: &[&str]| match plan(flags).unwrap().mode {
-        Mode::Fedavg(fedavg) => fedavg,
-        other => panic!("{other}"),
+fn every_fixed_flag_may_be_repeated_but_not_changed() {
+    let fedavg = "--mode fedavg --clients 20 --local-epochs 3";
+    let cohort = "--mode fedavg --clients 20 --cohort 4";
+    let timed = "--step-time const:5ms";
+    let cases = [
+        ("", "mode", "async", "ssp"),
+        ("--mode ssp", "staleness", "2", "inf"),
+        ("", "backup", "1", "2"),
+        ("--mode fedbuff", "buffer", "2", "4"),
+        ("--mode fedbuff", "staleness-scaling", "inverse", "none"),
+        ("--mode async", "compensate", "0.1", "0.2"),
+        ("--mode async", "in-flight", "2", "1"),
+        ("", "model", "cnn", "softmax"),
+        ("", "label-column", "a", "b"),
+        ("", "drop-column", "a", "b"),
+        ("", "missing", "mean", "error"),
+        ("", "decimal", "comma", "point"),
+        ("", "classes", "a,b", "b,a"),
+        ("", "validation", "5", "6"),
+        ("", "compute-threads", "2", "3"),
+        ("", "membership", "elastic", "fixed"),
+        ("--membership elastic", "workers-max", "5", "6"),
+        ("", "batch-size", "8", "9"),
+        (fedavg, "batch-size", "inf", "10"),
+        ("", "optimizer", "adam", "adam:beta1=0.5"),
+        ("", "weight-decay", "0.1", "0.2"),
+        ("", "seed", "2", "3"),
+        ("", "evaluate-every", "2", "3"),
+        ("", "push-codec", "int8", "bf16"),
+        ("", "pull-codec", "int8", "bf16"),
+        ("", "clients", "5", "6"),
+        ("", "partition", "shards:2", "iid"),
+        ("", "client-holdout", "0.1", "0.2"),
+        ("", "feature-noise", "0.1", "0.2"),
+        (fedavg, "fraction", "0.5", "0.25"),
+        ("--mode fedavg --membership elastic --workers-max 9", "fraction", "1", "0.3"),
+        (fedavg, "cohort", "3", "2"),
+        (cohort, "ask", "5", "6"),
+        (cohort, "quorum", "2", "3"),
+        (fedavg, "round-deadline", "1s", "2s"),
+        (fedavg, "sampler", "round-robin", "list:0,1"),
+        (fedavg, "client-weighting", "uniform", "examples"),
+        (fedavg, "hosting", "fixed", "balanced"),
+        (cohort, "local-epochs", "2", "3"),
+        (cohort, "local-steps", "2", "3"),
+        (fedavg, "local-lr-decay", "0.9", "0.8"),
+        (fedavg, "local-momentum", "0.9", "0.8"),
+        (fedavg, "local-weight-decay", "0.1", "0.2"),
+        (fedavg, "clip-norm", "1", "2"),
+        (fedavg, "proximal", "0.1", "0.2"),
+        (fedavg, "stragglers", "0.1", "0.2"),
+        (fedavg, "straggler-work", "dropped", "kept"),
+        ("", "step-time", "const:5ms", "exp:5ms"),
+        (timed, "slow-workers", "1", "2"),
+        (timed, "slow-factor", "2", "3"),
+        (timed, "slow-pattern", "rotate:5", "permanent"),
+        (fedavg, "client-dropout", "0.1", "0.2"),
+        ("", "link-rate", "10mbit", "20mbit"),
+    ];
+    for (context, flag, first, other) in cases {
+        let [first, other] = [first, other].map(|value| format!("{context} --{flag} {value}"));
+        let before = draft(&first);
+        // `train --resume` checks the typed flags, and `join` checks all of them.
+        for resume in [config, |flags: &str| config(flags).with_ranks(3).unwrap()] {
+            assert_eq!(resume(&first).resumed_draft(&before).unwrap(), before, "{first}");
+            let error = usage_error(resume(&other).resumed_draft(&before));
+            assert!(
+                error.contains(&format!("`--{flag}` differs")) || flag == "weight-decay",
+                "{other}: {error}"
+            );
+        }
+    }
+    let fixed =
+        RULES.iter().filter(|rule| matches!(rule.on_resume, OnResume::Keeps(_))).map(|rule| rule.flag);
+    let untested: Vec<_> = fixed.filter(|flag| cases.iter().all(|case| case.1 != *flag)).collect();
+    assert_eq!(untested, ["sync-every", "variable", "examples", "scale"], "these need a script or data");
+}
+
+#[test]
+fn join_resumes_a_script_only_with_the_same_command() {
+    let join = |flags: &str| config(&format!("{flags} -- script")).with_ranks(3).unwrap();
+    let spec = ModelSpec { clients: Some(3), rounds: Some(30), ..script(999) };
+    for flags in
+        ["--mode fedavg --hosting fixed --quorum 2", "--mode diloco --sync-every 5", "--mode async --seed 5"]
+    {
+        let before = join(flags).plan("run", Some(&spec)).unwrap().plan;
+        assert_eq!(join(flags).resumed_draft(&before).unwrap(), before, "{flags}");
+        assert!(usage_error(join("").resumed_draft(&before)).contains("which this command omits"), "{flags}");
+        assert_eq!(config("-- script").resumed_draft(&before).unwrap(), before, "{flags}");
+    }
+    let before = join("--mode diloco --sync-every 5").plan("run", Some(&spec)).unwrap().plan;
+    assert!(
+        usage_error(join("--mode diloco --sync-every 6").resumed_draft(&before))
+            .contains("`--sync-every` differs")
+    );
+}
+
+#[test]
+fn a_comparison_gives_each_mode_the_flags_that_apply_to_it() {
+    let drafts = |flags: &str| -> Outcome<Vec<Plan>> {
+        let (command, given) = args::parse(format!("windlass compare {flags}").split_whitespace()).unwrap();
+        let Command::Compare(compare) = command else { unreachable!() };
+        let workload = check_comparison(&compare.training, &given, &compare.modes)?;
+        let draft =
+            |&mode| RunConfig::for_comparison(&workload, &compare.training, &given, mode, 0.5).draft("run");
+        compare.modes.iter().map(draft).collect()
     };
-    let base = ["--mode", "fedavg", "--clients", "100"];
-    let with =
-        |more: &[&'static str]| mode(&base.iter().copied().chain(more.iter().copied()).collect::<Vec<_>>());
-    let usual = with(&[]);
-    assert_eq!((usual.cohort, usual.asked, usual.quorum, usual.deadline_ms), (10, 10, 10, None));
-    assert_eq!((usual.local.batch, usual.local.passes, usual.local.rate), (Some(10), 1, 0.1));
-    assert_eq!(with(&["--fraction", "0"]).cohort, 1);
-    let many = ["--mode", "fedavg", "--clients", "100000", "--cohort", "16384", "--servers", "1"];
-    assert_eq!(mode(&many).asked, 16_384);
-    assert_eq!(with(&["--fraction", "1"]).cohort, 100);
-    assert_eq!(with(&["--fraction", "0.125"]).cohort, 13);
-    let late = with(&["--round-deadline", "1.5s", "--ask", "13"]);
-    assert_eq!((late.quorum, late.deadline_ms, late.asked), (5, Some(1500), 13));
-    assert_eq!(with(&["--batch", "inf"]).local.batch, None);
-    let plan = plan(&base).unwrap();
-    assert_eq!((plan.schedule.rate, plan.schedule.warm_up, plan.schedule.shape), (1.0, 0.0, Shape::Constant));
-}
-
-#[test]
-fn what_federated_modes_do_not_know_is_refused() {
-    assert!(refusal(&["--rounds", "5"]).starts_with("--rounds is for --mode fedavg; sync"));
-    assert!(refusal(&["--mode", "fedbuff", "--fraction", "0.5"]).starts_with("--fraction"));
-    assert!(refusal(&["--mode", "async", "--local-passes", "2"]).starts_with("--local-passes"));
-    assert!(refusal(&["--straggler-work", "dropped"]).starts_with("--straggler-work is for --mode fedavg"));
-    assert!(refusal(&["--mode", "fedavg", "--buffer", "2"]).starts_with("--buffer"));
-    assert!(refusal(&["--batch", "inf"]).starts_with("--batch inf"));
-    assert!(refusal(&["--mode", "fedavg", "--rounds", "2", "--passes", "3"]).contains("give one of them"));
-    assert!(refusal(&["--mode", "fedavg", "--quorum", "4"]).contains("1 to 1 is possible"));
-    assert!(refusal(&["--mode", "fedasync", "--optimizer", "adam"]).starts_with("--optimizer is adam"));
-    assert!(refusal(&["--clients", "2"]).starts_with("--clients is 2"));
-    assert!(refusal(&["--rate", "auto"]).contains("windlass compare"));
-}
-
-#[test]
-fn names_say_model_and_mode() {
-    assert_eq!(base_name(&source(&[]).recipe), "2nn-sync");
-    let flags = ["--model", "mlp:784-30-10", "--mode", "ssp"];
-    assert_eq!(base_name(&source(&flags).recipe), "mlp-784-30-10-ssp");
-}
-
-#[test]
-fn clients_that_are_asked_by_size_count_alike() {
-    let weights = |flags: &[&str]| match plan(&[&["--mode", "fedavg"], flags].concat()).unwrap().mode {
-        Mode::Fedavg(fedavg) => fedavg.weights,
-        other => panic!("{other}"),
-    };
-    assert_eq!(weights(&[]), Weights::Examples);
-    assert_eq!(weights(&["--sampler", "by-size"]), Weights::Uniform);
-    assert_eq!(weights(&["--sampler", "by-size", "--weights", "examples"]), Weights::Examples);
+    let plans =
+        drafts("--modes sync:1,ssp:2,fedavg --in-flight 2 --client-dropout 0.1 --batch-size inf --rounds 4")
+            .unwrap();
+    let [sync, ssp, federated] = &plans[..] else { unreachable!() };
+    assert_eq!(
+        (&sync.mode, sync.heterogeneity.dropout, sync.training.batch),
+        (&Mode::Sync { backup: 1 }, 0.0, 64)
+    );
+    assert_eq!(
+        (ssp.mode.in_flight(), &ssp.schedule),
+        (2, &Schedule { rate: 0.5, warm_up: 0.0, shape: Shape::Constant })
+    );
+    let rounds = fedavg(federated.clone());
+    assert_eq!(
+        (rounds.rounds, rounds.local.rate, rounds.local.batch, federated.heterogeneity.dropout),
+        (4, 0.5, None, 0.1)
+    );
+    let plans = drafts("--modes sync,diloco:5 --lr 0.4 -- script").unwrap();
+    assert_eq!(
+        Vec::from_iter(plans.iter().map(|plan| (plan.schedule.rate, plan.training.interval.is_some()))),
+        [(1.0, false), (0.4, true)]
+    );
+    for (flags, part) in [
+        ("--modes sync,async --proximal 0.1", "applies to none of the modes"),
+        ("--modes sync,async --lr 0.1 -- script", "cannot be used with a script"),
+        ("--modes sync --sync-every 5 -- script", "applies to none of the modes"),
+        ("--modes sync,diloco", "require a script"),
+        ("--modes sync,sync", "twice"),
+        ("--staleness 2", "ssp:4"),
+    ] {
+        let error = usage_error(drafts(flags));
+        assert!(error.contains(part), "{flags}: {error}");
+    }
 }

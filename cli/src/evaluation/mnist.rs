@@ -1,4 +1,4 @@
-//! Makes MNIST a part of the programs, so that `windlass train` works in any folder.
+//! Embeds MNIST in the executables, so that `windlass train` works in any directory.
 
 /// The four files, compressed as they are published.
 const FILES: [(&str, &[u8]); 4] = [
@@ -8,7 +8,7 @@ const FILES: [(&str, &[u8]); 4] = [
     ("train-labels-idx1-ubyte.gz", include_bytes!("../../../data/mnist/train-labels-idx1-ubyte.gz")),
 ];
 
-/// From now on the program has the data.
+/// Registers the files with the data loader.
 pub(crate) fn provide() {
     windlass_worker::data::built_in::provide(&FILES);
 }

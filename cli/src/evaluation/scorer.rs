@@ -1,43 +1,65 @@
-//! Scores a model on the test data, with the same result for any number of threads.
+//! Evaluates a built-in model on its data, with the same result for any number of threads.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::{fmt, thread};
 
+use windlass_worker::data::partition::ClassTable;
 use windlass_worker::data::{Data, Dataset, Gathered};
 use windlass_worker::models::{ModelError, Score, by_name};
 
-use crate::evaluation::dataset::Dealing;
-
-/// Examples that are scored at once. Their scores are added up in order, whichever thread computed them.
+/// Examples per forward pass. Their scores are summed in order, whichever thread computed them.
 const CHUNK: usize = 250;
 
-/// A model with the data that it is scored on.
+/// How the training set is partitioned among the clients.
+#[derive(Debug)]
+pub(crate) struct ClientSplit {
+    /// The number of examples per client and class.
+    pub(crate) table: ClassTable,
+    /// The examples that each client trains on.
+    pub(crate) clients: Vec<Vec<u32>>,
+    /// The examples that each client holds out for evaluation.
+    pub(crate) held_out: Vec<Vec<u32>>,
+}
+
+impl ClientSplit {
+    /// The number of training examples of each client.
+    pub(crate) fn sizes(&self) -> Vec<u32> {
+        self.table.sizes().iter().map(|&size| u32::try_from(size).unwrap_or(u32::MAX)).collect()
+    }
+
+    /// The number of training examples of all clients.
+    pub(crate) fn examples(&self) -> u64 {
+        self.table.sizes().iter().sum()
+    }
+}
+
+/// A built-in model with its training and test sets.
 pub(crate) struct Scorer {
     model: String,
     test: Dataset,
     train: Dataset,
-    dealing: Option<Dealing>,
+    split: Option<ClientSplit>,
 }
 
 impl fmt::Debug for Scorer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "EvalBackend {{ model: {}, examples: {} }}", self.model, self.test.len())
+        write!(f, "Scorer {{ model: {}, examples: {} }}", self.model, self.test.len())
     }
 }
 
 impl Scorer {
-    pub(crate) fn new(model: String, data: Data, dealing: Option<Dealing>) -> Self {
-        Self { model, test: data.test, train: data.train, dealing }
+    pub(crate) fn new(model: String, data: Data, split: Option<ClientSplit>) -> Self {
+        Self { model, test: data.test, train: data.train, split }
     }
 
-    /// How the training data is dealt to clients, if that is known here.
-    pub(crate) fn dealing(&self) -> Option<&Dealing> {
-        self.dealing.as_ref()
+    /// How the training set is partitioned, if that is known here.
+    pub(crate) fn split(&self) -> Option<&ClientSplit> {
+        self.split.as_ref()
     }
 
     /// The number of examples of each client, if that is known here.
     pub(crate) fn sizes(&self) -> Option<Vec<u32>> {
-        self.dealing.as_ref().map(Dealing::sizes)
+        self.split.as_ref().map(ClientSplit::sizes)
     }
 
     /// The training data.
@@ -52,60 +74,55 @@ impl Scorer {
 
     /// The examples that each client trains on; empty if that is not known here.
     pub(crate) fn clients(&self) -> &[Vec<u32>] {
-        self.dealing.as_ref().map_or(&[], |dealing| &dealing.clients)
+        self.split.as_ref().map_or(&[], |split| &split.clients)
     }
 
-    /// Number of test examples.
-    pub(crate) fn test_examples(&self) -> usize {
-        self.test.len()
-    }
-
-    /// The score of these values on the held-out examples of each client; `None` for a client without any.
+    /// The score of these parameters on the held-out examples of each client; `None` for a client without any.
     ///
     /// # Errors
-    /// If the model cannot be made.
-    pub(crate) fn score_clients(&self, values: &[f32]) -> Result<Vec<Option<Score>>, ModelError> {
+    /// If the model cannot be built.
+    pub(crate) fn score_clients(&self, parameters: &[f32]) -> Result<Vec<Option<Score>>, ModelError> {
         let mut model = by_name(&self.model)?;
         let mut gathered = Gathered::default();
         // If no client holds examples out, the result is empty.
-        let scored = self.dealing.iter().filter(|dealing| dealing.held.iter().any(|held| !held.is_empty()));
-        let held = scored.flat_map(|dealing| &dealing.held);
+        let scored = self.split.iter().filter(|split| split.held_out.iter().any(|held| !held.is_empty()));
+        let held = scored.flat_map(|split| &split.held_out);
         let score = |examples: &Vec<u32>| {
             self.train.gather(examples, &mut gathered);
-            let is_judged = !examples.is_empty();
-            is_judged.then(|| model.score(values, gathered.batch()))
+            let has_examples = !examples.is_empty();
+            has_examples.then(|| model.score(parameters, gathered.batch()))
         };
         Ok(held.map(score).collect())
     }
 
-    /// The score of these values on the test examples of each class.
+    /// The score of these parameters on the test examples of each class.
     ///
     /// # Errors
-    /// If the model cannot be made.
-    pub(crate) fn score_classes(&self, values: &[f32]) -> Result<Vec<Score>, ModelError> {
+    /// If the model cannot be built.
+    pub(crate) fn score_classes(&self, parameters: &[f32]) -> Result<Vec<Score>, ModelError> {
         let mut model = by_name(&self.model)?;
         let (mut gathered, mut scores) = (Gathered::default(), vec![Score::default(); self.test.classes()]);
         for (example, &class) in (0..).zip(self.test.labels()) {
             self.test.gather(&[example], &mut gathered);
-            scores[class as usize] += model.score(values, gathered.batch());
+            scores[class as usize] += model.score(parameters, gathered.batch());
         }
         Ok(scores)
     }
 
-    /// The score of these values, laid end to end, on all of the test data.
+    /// The score of these parameters on the whole test set.
     ///
     /// # Errors
-    /// If the model cannot be made.
-    pub(crate) fn score(&self, values: &[f32], threads: usize) -> Result<Score, ModelError> {
+    /// If the model cannot be built.
+    pub(crate) fn score(&self, parameters: &[f32], threads: usize) -> Result<Score, ModelError> {
         let chunks = self.test.len().div_ceil(CHUNK);
         let state = || by_name(&self.model).map(|model| (model, Vec::new(), Gathered::default()));
         let parts = in_parallel(threads, chunks, state, |(model, indices, gathered), chunk| {
             let start = chunk * CHUNK;
             indices.clear();
-            // Data sets with more examples than 32 bits can number are refused when they are loaded.
+            // Data sets with more examples than 32 bits can number are rejected when they are loaded.
             indices.extend(start as u32..self.test.len().min(start + CHUNK) as u32);
             self.test.gather(indices, gathered);
-            Ok(model.score(values, gathered.batch()))
+            Ok(model.score(parameters, gathered.batch()))
         })?;
         let mut sum = Score::default();
         for part in parts {
@@ -115,8 +132,8 @@ impl Scorer {
     }
 }
 
-/// Does the work of each number below `count` on several threads, each of which has a state of its own.
-/// Returns the results in order.
+/// Calls `work` for each index below `count`, on several threads that each have their own state. Returns the
+/// results in order.
 ///
 /// # Errors
 /// Those of `state` and `work`.
@@ -127,7 +144,7 @@ pub(crate) fn in_parallel<S, T: Send, E: Send>(
     work: impl Fn(&mut S, usize) -> Result<T, E> + Sync,
 ) -> Result<Vec<T>, E> {
     let next = AtomicUsize::new(0);
-    let some = || -> Result<Vec<(usize, T)>, E> {
+    let worker = || -> Result<Vec<(usize, T)>, E> {
         let (mut state, mut done) = (state()?, Vec::new());
         loop {
             let number = next.fetch_add(1, Ordering::Relaxed);
@@ -139,7 +156,7 @@ pub(crate) fn in_parallel<S, T: Send, E: Send>(
     };
     let mut done = Vec::with_capacity(count);
     thread::scope(|scope| -> Result<(), E> {
-        let threads: Vec<_> = (0..threads.clamp(1, count.max(1))).map(|_| scope.spawn(some)).collect();
+        let threads: Vec<_> = (0..threads.clamp(1, count.max(1))).map(|_| scope.spawn(worker)).collect();
         for thread in threads {
             done.extend(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
         }
@@ -149,7 +166,7 @@ pub(crate) fn in_parallel<S, T: Send, E: Send>(
     Ok(done.into_iter().map(|(_, result)| result).collect())
 }
 
-/// Threads for scoring when no training runs beside it.
+/// The number of cores that this process may use.
 pub(crate) fn all_cores() -> usize {
     thread::available_parallelism().map_or(1, usize::from)
 }
@@ -166,11 +183,11 @@ mod tests {
         let test = Dataset::new(Features::Floats(features), (0..1_111).map(|i| i % 4).collect(), 4);
         let data = Data { train: test.clone(), test, source: "here".into(), names: Default::default() };
         let scorer = Scorer::new("mlp:3-4".into(), data, None);
-        let values: Vec<f32> = (0..16).map(|i| (i as f32).cos()).collect();
-        let alone = scorer.score(&values, 1).unwrap();
+        let parameters: Vec<f32> = (0..16).map(|i| (i as f32).cos()).collect();
+        let alone = scorer.score(&parameters, 1).unwrap();
         assert_eq!(alone.examples, 1_111);
         for threads in [2, 3, 5, 100] {
-            assert_eq!(scorer.score(&values, threads).unwrap(), alone);
+            assert_eq!(scorer.score(&parameters, threads).unwrap(), alone);
         }
     }
 }

@@ -1,10 +1,10 @@
-//! Follows a checkpoint that was asked for until it is complete or has failed.
+//! Tracks a requested checkpoint until it is complete or has failed.
 
 use windlass_common::wire::{CheckpointStatus, Checkpointed};
 
 use crate::ui::format::grouped;
 
-/// The newest checkpoint and the number of failures when another checkpoint was asked for.
+/// The latest checkpoint and the number of failures at the time of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CheckpointRequest {
     newest: Option<u64>,
@@ -12,7 +12,7 @@ pub(crate) struct CheckpointRequest {
 }
 
 impl CheckpointRequest {
-    /// To be called when a checkpoint is asked for.
+    /// Call this when requesting a checkpoint.
     pub(crate) fn now(status: &CheckpointStatus) -> Self {
         Self { newest: status.newest.map(|c| c.number), failed: status.failed }
     }
@@ -26,8 +26,8 @@ impl CheckpointRequest {
     }
 }
 
-/// What a checkpoint holds, in words.
-pub(crate) fn holds(checkpoint: &Checkpointed) -> String {
+/// The number of a checkpoint and its progress.
+pub(crate) fn describe(checkpoint: &Checkpointed) -> String {
     let Checkpointed { number, examples, rounds, .. } = checkpoint;
     let rounds = match rounds {
         0 => String::new(),
@@ -44,23 +44,23 @@ mod tests {
     use crate::testing::kept;
 
     #[test]
-    fn a_newer_one_or_a_new_failure_is_the_outcome() {
+    fn a_newer_checkpoint_or_a_new_failure_settles_the_request() {
         let mut status = CheckpointStatus::default();
-        let asked = CheckpointRequest::now(&status);
-        assert_eq!(asked.outcome(&status), None);
+        let request = CheckpointRequest::now(&status);
+        assert_eq!(request.outcome(&status), None);
         (status.failed, status.failure) = (1, "the disk is full".into());
-        assert_eq!(asked.outcome(&status), Some(Err("the disk is full".into())));
+        assert_eq!(request.outcome(&status), Some(Err("the disk is full".into())));
         let again = CheckpointRequest::now(&status);
-        assert_eq!(again.outcome(&status), None, "what had failed before is not what was asked for");
+        assert_eq!(again.outcome(&status), None, "an earlier failure does not count");
         status.newest = Some(kept(2, 640));
         assert_eq!(again.outcome(&status), Some(Ok(kept(2, 640))));
         assert_eq!(CheckpointRequest::now(&status).outcome(&status), None);
     }
 
     #[test]
-    fn what_it_holds_is_said() {
-        assert_eq!(holds(&kept(3, 76_800)), "checkpoint 3: 76,800 examples");
+    fn a_checkpoint_is_described_by_its_progress() {
+        assert_eq!(describe(&kept(3, 76_800)), "checkpoint 3: 76,800 examples");
         let rounds = Checkpointed { rounds: 12, ..kept(3, 76_800) };
-        assert_eq!(holds(&rounds), "checkpoint 3: 76,800 examples, 12 rounds");
+        assert_eq!(describe(&rounds), "checkpoint 3: 76,800 examples, 12 rounds");
     }
 }

@@ -1,6 +1,6 @@
-//! Measures the share of processor time that the hypervisor gave to other machines.
+//! Measures CPU steal: the fraction of CPU time that the hypervisor gave to other virtual machines.
 
-/// Processor time of the whole machine, in ticks.
+/// CPU time of the whole machine, in ticks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Ticks {
     stolen: u64,
@@ -8,13 +8,13 @@ pub(crate) struct Ticks {
 }
 
 impl Ticks {
-    /// The ticks until now; `None` if the system does not count them.
+    /// The ticks so far; `None` on systems without /proc/stat.
     pub(crate) fn now() -> Option<Self> {
         Self::parse(&std::fs::read_to_string("/proc/stat").ok()?)
     }
 
-    /// Reads the first line of /proc/stat: user, nice, system, idle, iowait, irq, softirq, steal. What
-    /// follows, the time of guests, is part of user and nice.
+    /// Reads the first line of /proc/stat: user, nice, system, idle, iowait, irq, softirq, steal. The guest
+    /// times that follow are included in user and nice.
     fn parse(text: &str) -> Option<Self> {
         let mut words = text.lines().next()?.split_ascii_whitespace();
         if words.next() != Some("cpu") {
@@ -24,8 +24,8 @@ impl Ticks {
         Some(Self { stolen: *ticks.get(7)?, all: ticks.iter().sum() })
     }
 
-    /// The share of the time since `earlier` that was stolen, 0 to 1; `None` if no time has passed.
-    pub(crate) fn stolen_share_since(self, earlier: Self) -> Option<f64> {
+    /// The fraction of the time since `earlier` that was stolen, 0 to 1; `None` if no time has passed.
+    pub(crate) fn stolen_fraction_since(self, earlier: Self) -> Option<f64> {
         let all = self.all.checked_sub(earlier.all).filter(|&all| all > 0)?;
         let stolen = self.stolen.checked_sub(earlier.stolen)?;
         Some(stolen as f64 / all as f64)
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_line_is_what_counts() {
+    fn only_the_first_line_is_parsed() {
         let text = "cpu  100 1 20 300 4 0 5 70 9 9\ncpu0 1 2 3 4 5 6 7 8 9 10\nintr 5\n";
         assert_eq!(Ticks::parse(text), Some(Ticks { stolen: 70, all: 500 }));
         for text in ["", "cpu0 1 2 3 4 5 6 7 8\n", "cpu 1 2 3\n", "cpu 1 2 3 4 5 6 7 x\n"] {
@@ -46,10 +46,10 @@ mod tests {
     }
 
     #[test]
-    fn the_share_is_that_of_the_time_between() {
+    fn the_fraction_covers_the_time_between_two_readings() {
         let (before, after) = (Ticks { stolen: 70, all: 500 }, Ticks { stolen: 80, all: 700 });
-        assert_eq!(after.stolen_share_since(before), Some(0.05));
-        assert_eq!(after.stolen_share_since(after), None);
-        assert_eq!(before.stolen_share_since(after), None);
+        assert_eq!(after.stolen_fraction_since(before), Some(0.05));
+        assert_eq!(after.stolen_fraction_since(after), None);
+        assert_eq!(before.stolen_fraction_since(after), None);
     }
 }

@@ -1,11 +1,32 @@
-//! Starts and supervises the processes of a run.
+//! Starts and supervises the processes of a run, for `train`, `join` and `compare` alike.
+//!
+//! [`prepare()`] makes the plan and the run directory, and `PreparedRun::execute` trains. Under `windlass join`,
+//! rank 0 does both, and the other ranks [`follow`] it.
 
 pub(crate) mod checkpoint_request;
-pub(crate) mod children;
-pub(crate) mod cpu_steal;
+mod children;
+mod cpu_steal;
+mod execute;
+mod exit_policy;
+pub(crate) mod experiment;
+mod finish;
+mod follower;
 pub(crate) mod identities;
+mod initial_state;
+mod json_lines;
+pub(crate) mod limit;
 pub(crate) mod model_history;
-pub(crate) mod programs;
+mod options;
+mod prepare;
+mod processes;
+mod programs;
+pub(crate) mod rendezvous;
+mod restarts;
 pub(crate) mod script;
 pub(crate) mod signals;
-pub(crate) mod train;
+mod supervisor;
+
+pub(crate) use follower::follow;
+pub(crate) use json_lines::print_summary_line;
+pub(crate) use options::{LaunchOptions, Start};
+pub(crate) use prepare::prepare;

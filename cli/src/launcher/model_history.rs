@@ -1,71 +1,71 @@
-//! Keeps the trail of a run's global models: one file for each evaluation point, which in fedavg is each round.
+//! Saves the history of a run's global model: one file per evaluation point, which in fedavg is each round.
 //!
-//! An observer of its own fetches them, so that neither the training nor a slow evaluation holds it up.
+//! A dedicated observer fetches the snapshots, so that a slow evaluation cannot make it miss one.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::task::{JoinHandle, block_in_place};
-use windlass_common::exit::Exit;
 use windlass_common::plan::{Goal, Plan};
 use windlass_transport::Identity;
 use windlass_worker::observer::{Observer, SnapshotReader, SnapshotSeen};
 
-use crate::error::{OrExit, Outcome};
+use crate::error::Outcome;
 use crate::run_dir::model_file;
 use crate::run_dir::{BEST_FILE, MODEL_FILE};
 
-/// The folder in the run directory.
+/// The subdirectory of the run directory.
 const MODELS: &str = "models";
-const CONNECT: Duration = Duration::from_secs(5);
-const AGAIN: Duration = Duration::from_millis(100);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A model in a run directory.
 pub(crate) struct ModelFile {
     pub(crate) name: String,
     pub(crate) path: PathBuf,
-    /// The rounds or examples that it has behind it; `None` for the result and the best model.
+    /// The rounds or examples that it was trained on; `None` for the final and the best model.
     pub(crate) position: Option<u64>,
 }
 
-/// The models of a run: the result, the best one, and the trail from its end.
+/// The models of a run: the final one, the best one, and the history from latest to earliest.
 pub(crate) fn list(directory: &Path) -> Vec<ModelFile> {
-    let of_trail = |entry: fs::DirEntry| {
+    let of_history = |entry: fs::DirEntry| {
         let name = entry.file_name().into_string().ok()?;
         let number =
             name.strip_prefix("round-").or(name.strip_prefix("examples-"))?.strip_suffix(".safetensors")?;
         Some(ModelFile { position: Some(number.parse().ok()?), path: entry.path(), name })
     };
-    let mut trail = Vec::from_iter(
-        fs::read_dir(directory.join(MODELS)).into_iter().flatten().flatten().filter_map(of_trail),
+    let mut history = Vec::from_iter(
+        fs::read_dir(directory.join(MODELS)).into_iter().flatten().flatten().filter_map(of_history),
     );
-    trail.sort_by_key(|model| std::cmp::Reverse(model.position));
+    history.sort_by_key(|model| std::cmp::Reverse(model.position));
     let last = [MODEL_FILE, BEST_FILE].map(|name| ModelFile {
         name: name.into(),
         path: directory.join(name),
         position: None,
     });
-    last.into_iter().filter(|model| model.path.exists()).chain(trail).collect()
+    last.into_iter().filter(|model| model.path.exists()).chain(history).collect()
 }
 
-/// Writes the trail until it is dropped. The servers of a complete run wait for it before they end.
+/// Writes the history until it is dropped. The servers of a complete run wait for it before they end.
 pub(crate) struct ModelWriter(JoinHandle<()>);
 
 impl ModelWriter {
     /// Must be called on the runtime.
     pub(crate) fn start(directory: &Path, coordinator: &str, identity: &Identity) -> Self {
-        let (folder, coordinator, identity) =
+        let (models, coordinator, identity) =
             (directory.join(MODELS), coordinator.to_owned(), identity.clone());
         Self(tokio::spawn(async move {
             loop {
                 // After a rollback the points since the checkpoint come again, and replace their files.
-                if let Ok((statuses, reader)) = Observer::connect(&coordinator, &identity, CONNECT).await
-                    && follow(reader, statuses.plan(), &folder).await
+                if let Ok((statuses, reader)) =
+                    Observer::connect(&coordinator, &identity, CONNECT_TIMEOUT).await
+                    && follow(reader, statuses.plan(), &models).await
                 {
                     return;
                 }
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }))
     }
@@ -77,28 +77,27 @@ impl Drop for ModelWriter {
     }
 }
 
-/// Writes each point that the servers have or reach. True if there will be no more.
-async fn follow(mut reader: SnapshotReader, plan: &Plan, folder: &Path) -> bool {
-    let (mut point, mut values, mut has_failed) = (0, Vec::new(), false);
+/// Saves each snapshot as it becomes available. Returns true if there will be no more.
+async fn follow(mut reader: SnapshotReader, plan: &Plan, models: &Path) -> bool {
+    let (mut point, mut parameters, mut has_failed) = (0, Vec::new(), false);
     loop {
-        match reader.pull(point, &mut values).await {
+        match reader.pull(point, &mut parameters).await {
             Ok(SnapshotSeen::Values { step, examples_min, .. }) => {
                 let name = match plan.goal() {
                     Goal::Rounds(_) => format!("round-{:06}.safetensors", step.0),
                     Goal::Examples(_) => format!("examples-{:010}.safetensors", examples_min.0),
                 };
-                let written = block_in_place(|| write(folder, &name, plan, &mut values));
+                let written = block_in_place(|| write(models, &name, plan, &mut parameters));
                 if let (Err(failure), false) = (&written, has_failed) {
-                    tracing::warn!(
-                        "the training goes on, and its models are not kept: {}",
-                        failure.message()
-                    );
+                    tracing::warn!("training continues without saving its models: {}", failure.message());
                 }
                 (point, has_failed) = (point + 1, written.is_err());
             }
             Ok(SnapshotSeen::Skipped { next: Some(next) }) => {
                 if point > 0 && matches!(plan.goal(), Goal::Rounds(_)) {
-                    tracing::warn!("the models of some rounds are not kept: rounds are faster than the disk");
+                    tracing::warn!(
+                        "the models of some rounds were not saved, because rounds are faster than the disk"
+                    );
                 }
                 point = next.max(point + 1);
             }
@@ -108,8 +107,8 @@ async fn follow(mut reader: SnapshotReader, plan: &Plan, folder: &Path) -> bool 
     }
 }
 
-fn write(folder: &Path, name: &str, plan: &Plan, values: &mut [f32]) -> Outcome<()> {
-    fs::create_dir_all(folder).or_fail(Exit::System, format!("could not make {}", folder.display()))?;
-    plan.result_schema().finish(&plan.model.variables, values);
-    model_file::write(&folder.join(name), plan, values)
+fn write(models: &Path, name: &str, plan: &Plan, parameters: &mut [f32]) -> Outcome<()> {
+    crate::run_dir::create(models)?;
+    plan.result_schema().finish(&plan.model.variables, parameters);
+    model_file::write(&models.join(name), plan, parameters)
 }

@@ -1,59 +1,49 @@
-//! Finds the programs of servers and workers.
+//! Finds the server and worker executables.
 
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use windlass_common::exit::Exit;
 
 use crate::error::{Failure, Outcome};
 
-/// The programs that are started as servers and workers.
+/// The executables that the launcher starts.
 #[derive(Clone, Debug)]
-pub(crate) struct Programs {
-    pub(crate) server: PathBuf,
-    pub(crate) worker: PathBuf,
-    /// Whether the worker is `windlass-worker`. A user's own program is given no flags but those it is
-    /// promised.
-    pub(crate) worker_is_ours: bool,
+pub(super) struct Programs {
+    pub(super) server: PathBuf,
+    pub(super) worker: PathBuf,
+    /// A custom worker gets only the two flags that are documented for it.
+    pub(super) is_custom_worker: bool,
 }
 
 impl Programs {
-    /// Finds both programs beside the running one or else in PATH. `worker` takes the place of
-    /// `windlass-worker`.
-    ///
-    /// # Errors
-    /// If a program is missing. The error says where it was looked for.
-    pub(crate) fn find(worker: Option<&Path>) -> Outcome<Self> {
-        let server = ours("windlass-ps")?;
-        match worker {
-            None => Ok(Self { server, worker: ours("windlass-worker")?, worker_is_ours: true }),
-            Some(own) if is_program(own) => {
-                // The path is made absolute, because a name without a folder would be looked up in PATH.
-                let worker = std::path::absolute(own).unwrap_or_else(|_| own.to_owned());
-                Ok(Self { server, worker, worker_is_ours: false })
+    /// Looks next to the running executable, then on `PATH`. `custom_worker` replaces `windlass-worker`.
+    pub(super) fn find(custom_worker: Option<&Path>) -> Outcome<Self> {
+        let worker = match custom_worker {
+            None => find_installed("windlass-worker")?,
+            // A bare file name would otherwise be looked up on `PATH`.
+            Some(file) if is_executable(file) => {
+                std::path::absolute(file).unwrap_or_else(|_| file.to_owned())
             }
-            Some(own) => {
-                let what = if own.is_file() { "may not be executed" } else { "is not there" };
-                Err(Failure::usage(format!("--worker-program {} {what}", own.display())))
+            Some(file) => {
+                let problem = if file.is_file() { "is not executable" } else { "does not exist" };
+                return Err(Failure::usage(format!("`--worker-program {}` {problem}", file.display())));
             }
-        }
+        };
+        Ok(Self { server: find_installed("windlass-ps")?, worker, is_custom_worker: custom_worker.is_some() })
     }
 }
 
-fn ours(name: &str) -> Outcome<PathBuf> {
-    let beside = std::env::current_exe().ok().and_then(|exe| exe.parent().map(Path::to_owned));
+fn find_installed(name: &str) -> Outcome<PathBuf> {
+    let own_directory = std::env::current_exe().ok().and_then(|exe| exe.parent().map(Path::to_owned));
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let folders = beside.clone().into_iter().chain(std::env::split_paths(&path));
-    folders.map(|folder| folder.join(name)).find(|file| is_program(file)).ok_or_else(|| {
-        let beside =
-            beside.map_or_else(|| "beside windlass".to_owned(), |folder| format!("in {}", folder.display()));
-        let sentence = format!(
-            "{name} is neither {beside} nor in PATH; build it with: cargo build --release -p windlass"
-        );
-        Failure::new(Exit::System, sentence)
+    let directories = own_directory.into_iter().chain(std::env::split_paths(&path));
+    directories.map(|directory| directory.join(name)).find(|file| is_executable(file)).ok_or_else(|| {
+        Failure::new(Exit::System, format!("could not find {name} next to windlass or on PATH"))
+            .with_hint("reinstall Windlass, or build it with `cargo build --release -p windlass`")
     })
 }
 
-fn is_program(file: &Path) -> bool {
-    use std::os::unix::fs::PermissionsExt;
-    file.metadata().is_ok_and(|data| data.is_file() && data.permissions().mode() & 0o111 != 0)
+fn is_executable(file: &Path) -> bool {
+    file.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o111 != 0)
 }

@@ -1,18 +1,18 @@
-//! Lets commands wait for Ctrl-C and other requests to end.
+//! Lets commands wait for Ctrl-C and other requests to stop.
 
 use windlass_common::exit::Exit;
 use windlass_process::EndRequests;
 
-use crate::error::{OrExit, Outcome};
+use crate::error::{OrExit, Outcome, interrupted};
 
-/// The signals that ask the program to end.
+/// The signals that ask the program to stop.
 pub(crate) struct Interrupts(EndRequests);
 
 impl Interrupts {
-    /// From here on, the signals no longer end the program by themselves.
+    /// Takes over the signals, so that they no longer terminate the program.
     ///
     /// # Errors
-    /// If the system does not let them be waited for.
+    /// If the handlers cannot be installed.
     pub(crate) fn listen() -> Outcome<Self> {
         Ok(Self(EndRequests::listen().or_fail(Exit::System, "could not listen for Ctrl-C")?))
     }
@@ -20,5 +20,19 @@ impl Interrupts {
     /// Waits for the next signal. Cancel safe.
     pub(crate) async fn next(&mut self) {
         self.0.next().await;
+    }
+
+    /// Runs `work` on a blocking thread, and stops waiting for it when a signal arrives.
+    ///
+    /// # Errors
+    /// Those of `work`, or an interruption.
+    pub(crate) async fn run_blocking<T: Send + 'static>(
+        &mut self,
+        work: impl FnOnce() -> Outcome<T> + Send + 'static,
+    ) -> Outcome<T> {
+        tokio::select! {
+            result = tokio::task::spawn_blocking(work) => result.or_exit(Exit::System)?,
+            () = self.next() => Err(interrupted()),
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Lets commands find a run that is under way by its directory.
+//! Lets commands find a run in progress by its directory.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,12 +11,12 @@ use windlass_transport::{Endpoint, IDENTITY_VARIABLE, Identity, Limits, Role, re
 use crate::error::{Failure, OrExit, Outcome};
 use crate::run_dir::{COORDINATOR_FILE, OBSERVER_FILE};
 
-/// How long a run that is under way may take to answer.
-const ANSWER: Duration = Duration::from_secs(2);
+/// How long a run in progress may take to answer.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Two files in a run directory with which the same user can observe the run: the coordinator's address and
-/// an identity for observers. They are removed when this value is dropped. If the program is killed they
-/// stay, and are useless.
+/// an identity for observers. They are removed when this value is dropped. If the launcher is killed, they
+/// remain but are useless.
 #[derive(Debug)]
 pub(crate) struct RunDiscovery {
     files: [PathBuf; 2],
@@ -37,25 +37,29 @@ impl RunDiscovery {
     }
 }
 
-/// The coordinator's address, if the run of this directory answers there; `None` if it does not, or there are
-/// no such files.
+/// Checks that no run is in progress in this directory. Stale files from a killed launcher do not count.
 ///
 /// # Errors
-/// If this machine cannot open an endpoint.
-pub(crate) async fn answering(directory: &Path) -> Outcome<Option<String>> {
+/// If server 0 of the run answers.
+pub(crate) async fn check_not_running(directory: &Path) -> Outcome<()> {
     let text = fs::read_to_string(directory.join(COORDINATOR_FILE)).unwrap_or_default();
     let (address, identity) = (text.trim(), Identity::load(&directory.join(OBSERVER_FILE)));
-    let Ok(identity) = identity else { return Ok(None) };
-    if address.is_empty() || identity.role() != Role::Observer {
-        return Ok(None);
-    }
+    let Some(identity) =
+        identity.ok().filter(|identity| identity.role() == Role::Observer && !address.is_empty())
+    else {
+        return Ok(());
+    };
     let endpoint = Endpoint::client(&identity, &Limits::default()).or_exit(Exit::System)?;
-    let Ok(socket) = resolve(address, ANSWER).await else { return Ok(None) };
-    let connected = endpoint.connect(socket, Role::Server(ServerId(0)), ANSWER).await;
-    Ok(connected.is_ok().then(|| address.to_owned()))
+    let Ok(socket) = resolve(address, PROBE_TIMEOUT).await else { return Ok(()) };
+    if endpoint.connect(socket, Role::Server(ServerId(0)), PROBE_TIMEOUT).await.is_err() {
+        return Ok(());
+    }
+    let message =
+        format!("the run in {} is still in progress: its server 0 answers at {address}", directory.display());
+    Err(Failure::usage(message).with_hint("stop it first"))
 }
 
-/// Removes the files that a killed program has left.
+/// Removes the files that a killed launcher has left.
 pub(crate) fn clear(directory: &Path) {
     for name in [COORDINATOR_FILE, OBSERVER_FILE] {
         // The file may be gone already.
@@ -83,7 +87,7 @@ impl RunAddress {
     /// Finds them for a run directory, or for HOST:PORT with the identity file of an observer.
     ///
     /// # Errors
-    /// If it is neither, the run is not under way, or the identity cannot be read or is not that of an
+    /// If it is neither, the run is not in progress, or the identity cannot be read or is not that of an
     /// observer.
     pub(crate) fn of(address: &str, identity: Option<&Path>) -> Outcome<Self> {
         let directory = Path::new(address);
@@ -91,20 +95,15 @@ impl RunAddress {
             let file = directory.join(COORDINATOR_FILE);
             let text = fs::read_to_string(&file).unwrap_or_default();
             if text.trim().is_empty() {
-                let sentence = format!(
-                    "{address} is not under way: there is no {}, which windlass train and join keep while they run; for one that was \
-                     started by hand give HOST:PORT and --identity",
-                    file.display()
-                );
-                return Err(Failure::new(Exit::Input, sentence));
+                return Err(Failure::new(Exit::Input, format!("no run is in progress in {address}"))
+                    .with_hint("for a cluster that you started without `train` or `join`, pass HOST:PORT and `--identity`"));
             }
             let own = directory.join(OBSERVER_FILE);
             let identity = observer(Some(identity.unwrap_or(&own)))?;
             return Ok(Self { coordinator: text.trim().to_owned(), identity });
         }
         if !address.contains(':') {
-            let sentence = format!("{address} is neither the directory of a run nor HOST:PORT");
-            return Err(Failure::usage(sentence));
+            return Err(Failure::usage(format!("{address} is neither a run directory nor HOST:PORT")));
         }
         Ok(Self { coordinator: address.to_owned(), identity: observer(identity)? })
     }
@@ -115,11 +114,8 @@ fn observer(file: Option<&Path>) -> Outcome<Identity> {
     let identity = identity.map_err(|error| Failure::of(error.exit(), error))?;
     if identity.role() != Role::Observer {
         let given = file.map_or(IDENTITY_VARIABLE.into(), |file| format!("--identity {}", file.display()));
-        let sentence = format!(
-            "{given} is that of {}; to look at a run takes that of an observer (observer.pem)",
-            identity.role()
-        );
-        return Err(Failure::usage(sentence));
+        let message = format!("{given} is the identity of {}", identity.role());
+        return Err(Failure::usage(message).with_hint("watching a run requires observer.pem"));
     }
     Ok(identity)
 }
@@ -134,17 +130,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_can_be_looked_at_while_it_lasts() {
-        let folder = tempfile::tempdir().unwrap();
-        let run = folder.path().to_str().unwrap();
+    fn a_run_can_be_found_while_it_lasts() {
+        let directory = tempfile::tempdir().unwrap();
+        let run = directory.path().to_str().unwrap();
         let failure = RunAddress::of(run, None).unwrap_err();
         assert_eq!(failure.exit, Exit::Input);
-        assert!(failure.message().contains("is not under way"), "{}", failure.message());
+        assert!(failure.message().contains("no run is in progress"), "{}", failure.message());
         let authority = RunAuthority::new("run").unwrap();
         let discovery =
-            RunDiscovery::open(folder.path(), "127.0.0.1:7171", &authority.issue(Role::Observer).unwrap())
+            RunDiscovery::open(directory.path(), "127.0.0.1:7171", &authority.issue(Role::Observer).unwrap())
                 .unwrap();
-        let mode = folder.path().join(OBSERVER_FILE).metadata().unwrap().permissions().mode();
+        let mode = directory.path().join(OBSERVER_FILE).metadata().unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         let address = RunAddress::of(run, None).unwrap();
         assert_eq!(
@@ -152,21 +148,21 @@ mod tests {
             ("127.0.0.1:7171", Role::Observer)
         );
         drop(discovery);
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
     }
 
     #[test]
     fn an_address_needs_an_observers_identity() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("id.pem");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("id.pem");
         let of = |address, identity: Option<&Path>| RunAddress::of(address, identity).unwrap_err();
-        assert!(of("nowhere", None).message().contains("neither the directory of a run nor HOST:PORT"));
+        assert!(of("nowhere", None).message().contains("neither a run directory nor HOST:PORT"));
         let failure = of("host0:7171", None);
-        assert!(failure.exit == Exit::Usage && failure.message().contains("add --identity FILE"));
+        assert!(failure.exit == Exit::Usage && failure.to_string().contains("--identity"));
         assert_eq!(of("host0:7171", Some(&file)).exit, Exit::Input);
         RunAuthority::new("run").unwrap().issue(Role::Worker(WorkerId(0))).unwrap().save(&file).unwrap();
         let failure = of("host0:7171", Some(&file));
         assert_eq!(failure.exit, Exit::Usage);
-        assert!(failure.message().contains("is that of worker-0"), "{}", failure.message());
+        assert!(failure.message().contains("is the identity of worker-0"), "{}", failure.message());
     }
 }

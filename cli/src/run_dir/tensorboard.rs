@@ -1,22 +1,22 @@
-//! Writes the scores of a run where TensorBoard reads them: `tensorboard --logdir runs`.
+//! Writes the metrics of a run for TensorBoard: `tensorboard --logdir runs`.
 //!
-//! An event file is a TFRecord of `Event` messages (tensorflow/core/util/event.proto). Of these a scalar and the
-//! hyper-parameters need so few fields that they are written here.
+//! An event file is a TFRecord of `Event` messages (tensorflow/core/util/event.proto). Scalars and
+//! hyperparameters need so few fields that they are encoded by hand.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::path::Path;
 
 use windlass_common::plan::Plan;
+use windlass_common::records::Evaluation;
 
-use crate::evaluation::evaluator::Evaluation;
-use crate::run_dir::TENSORBOARD_FILE;
+use crate::run_dir::{TENSORBOARD_FILE, is_script_plan};
 
 /// A file to which events are added.
 pub(crate) struct EventFile(File);
 
 impl EventFile {
-    /// Opens the file of this run, with its settings as hyper-parameters if it is new.
+    /// Opens the file of this run, and writes the hyperparameters if it is new.
     ///
     /// # Errors
     /// If it cannot be written.
@@ -31,7 +31,7 @@ impl EventFile {
         Ok(file)
     }
 
-    /// Adds a number under this name.
+    /// Adds a scalar.
     ///
     /// # Errors
     /// If it cannot be written.
@@ -63,23 +63,9 @@ impl EventFile {
         })
     }
 
-    /// The settings that runs are compared by, for the plugin `hparams`.
+    /// Adds the hyperparameters, for the `hparams` plugin.
     fn settings(&mut self, now_us: u64, plan: &Plan) -> io::Result<()> {
-        let cluster = &plan.cluster;
-        let texts = [
-            ("model", plan.model.name.clone()),
-            ("mode", plan.mode.to_string()),
-            ("optimizer", plan.optimizer.name().to_owned()),
-            ("push_codec", plan.codecs.push.to_string()),
-            ("pull_codec", plan.codecs.pull.to_string()),
-        ];
-        let numbers = [
-            ("workers", f64::from(cluster.workers)),
-            ("servers", f64::from(cluster.servers)),
-            ("batch", f64::from(plan.training.batch)),
-            ("rate", plan.schedule.rate),
-            ("seed", plan.seed as f64),
-        ];
+        let (texts, numbers) = hyperparameters(plan);
         let mut started = Vec::new();
         for (name, value) in texts {
             setting(&mut started, name, |of| bytes(of, 3, value.as_bytes()));
@@ -115,7 +101,39 @@ impl EventFile {
     }
 }
 
-/// The checksum of a TFRecord: CRC-32C, turned by 15 bits and moved by a constant.
+type Named<T> = Vec<(&'static str, T)>;
+
+/// The settings that really apply to a run, as texts and as numbers.
+fn hyperparameters(plan: &Plan) -> (Named<String>, Named<f64>) {
+    let (cluster, codecs) = (&plan.cluster, plan.codecs);
+    let mut texts = vec![
+        ("mode", plan.mode.to_string()),
+        ("push_codec", codecs.push.to_string()),
+        ("pull_codec", codecs.pull.to_string()),
+    ];
+    let mut numbers = vec![
+        ("workers", cluster.workers.into()),
+        ("servers", cluster.servers.into()),
+        ("seed", plan.seed as f64),
+    ];
+    let is_script = is_script_plan(plan);
+    // With local steps, these are the settings of the outer optimizer.
+    if !is_script || plan.training.interval.is_some() {
+        texts.push(("optimizer", plan.optimizer.name().to_owned()));
+        numbers.push(("rate", plan.schedule.rate));
+    }
+    if !is_script {
+        let local = plan.mode.local();
+        texts.push(("model", plan.model.name.clone()));
+        numbers.extend(
+            local.map_or(Some(plan.training.batch), |local| local.batch).map(|size| ("batch", size.into())),
+        );
+        numbers.extend(local.map(|local| ("local_rate", local.rate)));
+    }
+    (texts, numbers)
+}
+
+/// The checksum of a TFRecord: CRC-32C, rotated by 15 bits and offset by a constant.
 fn masked(data: &[u8]) -> [u8; 4] {
     crc32c::crc32c(data).rotate_right(15).wrapping_add(0xa282_ead8).to_le_bytes()
 }
@@ -156,4 +174,26 @@ fn setting(out: &mut Vec<u8>, name: &str, value: impl FnOnce(&mut Vec<u8>)) {
         bytes(entry, 1, name.as_bytes());
         message(entry, 2, value);
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use windlass_common::plan::{LocalWork, Mode, OWN_MODEL, StalenessScaling};
+
+    use super::*;
+    use crate::testing::plan_of_model;
+
+    #[test]
+    fn only_settings_that_apply_are_hyperparameters() {
+        let number = |plan: &Plan, name| {
+            hyperparameters(plan).1.into_iter().find(|(of, _)| *of == name).map(|(_, n)| n)
+        };
+        let mut plan = plan_of_model("softmax", 1, 1);
+        assert_eq!(number(&plan, "batch"), Some(64.0));
+        let local = LocalWork { batch: Some(10), ..LocalWork::default() };
+        plan.mode = Mode::Fedasync { scaling: StalenessScaling::None, local };
+        assert_eq!((number(&plan, "batch"), number(&plan, "local_rate")), (Some(10.0), Some(0.1)));
+        plan.model.name = OWN_MODEL.into();
+        assert_eq!(["batch", "rate", "local_rate"].map(|name| number(&plan, name)), [None; 3]);
+    }
 }

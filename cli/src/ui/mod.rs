@@ -4,6 +4,7 @@ pub(crate) mod format;
 pub(crate) mod pace;
 pub(crate) mod progress;
 pub(crate) mod shell;
+pub(crate) mod summary;
 
 use std::io::Write;
 
@@ -11,7 +12,7 @@ use windlass_common::exit::Exit;
 
 use crate::error::{OrExit, Outcome};
 
-/// Writes a result to standard output. A reader that closes it early, such as `head`, is no error.
+/// Writes a result to standard output. A reader that closes it early, such as `head`, is not an error.
 pub(crate) fn print(text: &str) -> Outcome<()> {
     let mut stdout = std::io::stdout().lock();
     match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
@@ -22,7 +23,7 @@ pub(crate) fn print(text: &str) -> Outcome<()> {
     }
 }
 
-/// Writes a remark to standard error, where it may get lost.
+/// Writes a line to standard error. A failure to do so is ignored.
 pub(crate) fn remark(text: &str) {
     let _ = writeln!(std::io::stderr().lock(), "{text}");
 }

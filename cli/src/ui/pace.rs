@@ -1,13 +1,13 @@
-//! Computes how fast a run goes, from the statuses of the last seconds.
+//! Computes the throughput of a run, from the statuses of the last seconds.
 
 use std::collections::VecDeque;
 
 use windlass_common::wire::Status;
 
-/// Rates are means over this many seconds.
+/// Rates are averaged over this many seconds.
 const WINDOW_S: f64 = 5.0;
 
-/// How fast a run goes.
+/// The recent throughput of a run.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Pace {
     samples: VecDeque<Sample>,
@@ -57,7 +57,7 @@ impl Pace {
         })
     }
 
-    /// Seconds until the run reaches its goal at the present pace.
+    /// Seconds until the run reaches its goal at the current throughput.
     pub(crate) fn left_s(&self, status: &Status) -> Option<f64> {
         let rates = self.rates()?;
         let (rate, left) = match status.rounds_target {
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_stands_has_no_time_left_to_tell() {
+    fn a_stalled_run_has_no_estimate() {
         let mut pace = Pace::default();
         pace.add(0.0, &status(100, 200));
         pace.add(1.0, &status(100, 200));

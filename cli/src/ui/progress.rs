@@ -1,332 +1,302 @@
-//! Shows the progress of a run: a bar on a terminal, plain lines elsewhere.
+//! Shows the progress of a run: a bar on a terminal, and plain lines elsewhere.
 
 use std::io::IsTerminal;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 use windlass_common::ids::Lineage;
 use windlass_common::plan::Plan;
+use windlass_common::records::{Evaluation, Metrics};
 use windlass_common::wire::{CheckpointStatus, Phase, Status};
+use windlass_process::unix_us;
 
+use super::format::{bytes, grouped, percent, time};
 use super::pace::Pace;
-use crate::evaluation::evaluator::{Evaluation, Metrics, Scored};
-use crate::ui::format::{bytes, grouped, percent, time};
+use super::remark;
+use super::summary::format_metrics;
+use crate::evaluation::evaluator::EvalEvent;
 
-/// Time between two plain lines.
-const LINE_EVERY: Duration = Duration::from_secs(2);
+/// The time between two plain lines.
+const LINE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The display of a run's progress.
+/// Reports a run's progress on standard error.
 pub(crate) struct ProgressReporter {
-    medium: Medium,
-    began: Instant,
-    examples_per_pass: u64,
+    output: Output,
+    started: Instant,
+    examples_per_epoch: u64,
     pace: Pace,
     accuracy: Option<f64>,
-    /// When the last plain line was written.
     last_line: Option<Instant>,
+    /// What the run was last reported to be waiting for.
     waiting: String,
-    /// What was last said of checkpoints that failed, and of files that cannot be written.
-    failure: String,
-    unwritten: String,
+    checkpoints_are_failing: bool,
+    /// The last reported error in writing the run directory.
+    write_error: String,
 }
 
-enum Medium {
+enum Output {
     Bar(ProgressBar),
     Lines,
-    /// Only what needs to be known, beside what a script writes.
+    /// Notices without progress, alongside a script's own output.
     Notices,
-    Nothing,
+    Quiet,
 }
 
 impl ProgressReporter {
-    /// Shows nothing if `quiet`, else a bar where standard error is a terminal and lines where it is not.
+    /// With `quiet`, only warnings are shown.
     pub(crate) fn new(quiet: bool) -> Self {
-        let medium = match quiet {
-            true => Medium::Nothing,
+        let output = match quiet {
+            true => Output::Quiet,
             false if std::io::stderr().is_terminal() => {
-                let style = ProgressStyle::with_template("{bar:40} {prefix}\n{wide_msg}");
-                Medium::Bar(
-                    ProgressBar::new(1).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar())),
-                )
+                let style = ProgressStyle::with_template("{bar:40} {prefix}\n{wide_msg}")
+                    .expect("the template is valid");
+                Output::Bar(ProgressBar::new(1).with_style(style))
             }
-            false => Medium::Lines,
+            false => Output::Lines,
         };
-        let (began, waiting) = (Instant::now(), String::new());
-        let (pace, failure, unwritten) = (Pace::default(), String::new(), String::new());
-        let (accuracy, last_line) = (None, None);
-        Self { medium, began, examples_per_pass: 1, pace, accuracy, last_line, waiting, failure, unwritten }
-    }
-
-    /// Shows no progress from now on, since a script shows its own.
-    pub(crate) fn leave_to_script(&mut self) {
-        if !matches!(self.medium, Medium::Nothing) {
-            self.medium = Medium::Notices;
+        Self {
+            output,
+            started: Instant::now(),
+            examples_per_epoch: 1,
+            pace: Pace::default(),
+            accuracy: None,
+            last_line: None,
+            waiting: String::new(),
+            checkpoints_are_failing: false,
+            write_error: String::new(),
         }
     }
 
-    /// Takes the goal of the run and the length of a pass from its plan.
-    pub(crate) fn about(&mut self, plan: &Plan) {
-        self.examples_per_pass = plan.data.train_examples.max(1);
-        if let Medium::Bar(bar) = &self.medium {
+    /// Stops showing progress, because a script shows its own.
+    pub(crate) fn show_notices_only(&mut self) {
+        if !matches!(self.output, Output::Quiet) {
+            self.output = Output::Notices;
+        }
+    }
+
+    /// Takes the length of the run and of an epoch from the plan.
+    pub(crate) fn set_plan(&mut self, plan: &Plan) {
+        self.examples_per_epoch = plan.data.train_examples.max(1);
+        if let Output::Bar(bar) = &self.output {
             bar.set_length(plan.goal().total());
         }
     }
 
-    /// Shows a status.
-    pub(crate) fn status(&mut self, status: &Status) {
+    pub(crate) fn show_status(&mut self, status: &Status) {
         if status.phase == Phase::Training {
-            self.pace.add(self.began.elapsed().as_secs_f64(), status);
+            self.pace.add(self.started.elapsed().as_secs_f64(), status);
         }
-        for warning in self.warnings(status) {
-            self.warn(&warning);
+        for warning in self.new_warnings(status) {
+            let warning = format!("warning: {warning}");
+            if let Output::Quiet = self.output { remark(&warning) } else { self.notice(&warning) }
         }
-        let is_new = status.waiting != self.waiting;
-        if is_new {
-            self.waiting.clone_from(&status.waiting);
-        }
-        let is_due = self.last_line.is_none_or(|last| last.elapsed() >= LINE_EVERY);
-        let has_news = is_new && !self.waiting.is_empty();
-        match &self.medium {
-            Medium::Bar(bar) => {
+        let waits_for_something_new = status.waiting != self.waiting && !status.waiting.is_empty();
+        self.waiting.clone_from(&status.waiting);
+        let is_due = self.last_line.is_none_or(|last| last.elapsed() >= LINE_INTERVAL);
+        match &self.output {
+            Output::Bar(bar) => {
                 bar.set_position(if status.rounds_target > 0 { status.rounds } else { status.examples.0 });
                 // Two lines, so that nothing is cut off at 80 columns.
-                let (progress, figures) = self.parts(status);
-                bar.set_prefix(progress);
-                bar.set_message(figures);
+                let (position, details) = self.describe(status);
+                bar.set_prefix(position);
+                bar.set_message(details);
             }
-            Medium::Lines if is_due || has_news => {
+            Output::Lines if is_due || waits_for_something_new => {
                 self.last_line = Some(Instant::now());
-                let (progress, figures) = self.parts(status);
-                let separator = if progress.is_empty() || figures.is_empty() { "" } else { " | " };
-                crate::ui::remark(&format!("{progress}{separator}{figures}"));
+                let (position, details) = self.describe(status);
+                let separator = if position.is_empty() || details.is_empty() { "" } else { " | " };
+                remark(&format!("{position}{separator}{details}"));
             }
-            Medium::Lines | Medium::Notices | Medium::Nothing => {}
+            Output::Lines | Output::Notices | Output::Quiet => {}
         }
     }
 
-    /// Measures the pace anew after a rollback, since the pace before says nothing about what is to come.
-    pub(crate) fn taken_back(&mut self) {
+    /// Forgets the throughput so far, which a rollback makes meaningless.
+    pub(crate) fn reset_throughput(&mut self) {
         self.pace = Pace::default();
     }
 
-    /// Shows a result of the evaluator.
-    pub(crate) fn scored(&mut self, scored: &Scored) {
-        match scored {
-            Scored::Evaluated(evaluation, _) => {
+    pub(crate) fn show_evaluation(&mut self, event: &EvalEvent) {
+        match event {
+            EvalEvent::Evaluated(evaluation, _) => {
                 self.accuracy = evaluation.metrics.accuracy;
                 if evaluation.metrics != Metrics::default() {
-                    self.notice(&sentence(evaluation));
+                    self.notice(&format_evaluation(evaluation));
                 }
             }
-            Scored::Skipped { examples } => self.notice(&format!(
-                "no evaluation at {} examples: training had gone on too far when the one before was done",
+            EvalEvent::Skipped { examples } => self.notice(&format!(
+                "skipped the evaluation at {} examples, because evaluation is slower than training",
                 grouped(*examples)
             )),
-            Scored::Lost(reason) | Scored::Failed(reason) => {
-                self.notice(&format!("no further evaluations: {reason}"))
+            EvalEvent::Lost(reason) | EvalEvent::Failed(reason) => {
+                self.notice(&format!("evaluation has stopped: {reason}"))
             }
         }
     }
 
-    /// Shows a message.
+    /// Prints a message above the bar.
     pub(crate) fn notice(&self, text: &str) {
-        match &self.medium {
-            Medium::Bar(bar) => bar.suspend(|| crate::ui::remark(text)),
-            Medium::Lines | Medium::Notices => crate::ui::remark(text),
-            Medium::Nothing => {}
+        match &self.output {
+            Output::Bar(bar) => bar.suspend(|| remark(text)),
+            Output::Lines | Output::Notices => remark(text),
+            Output::Quiet => {}
         }
     }
 
-    /// What could not be written since the last status. It is said once, while there is time to act.
-    fn warnings(&mut self, status: &Status) -> Vec<String> {
-        let mut warnings = Vec::new();
-        let failure = &status.checkpoints.failure;
-        if self.failure.is_empty() && !failure.is_empty() {
-            warnings.push(format!("{failure}; the training goes on, and the next checkpoint is tried"));
-        }
-        if self.unwritten != status.unwritten && !status.unwritten.is_empty() {
-            warnings.push(status.unwritten.clone());
-        }
-        self.failure.clone_from(failure);
-        self.unwritten.clone_from(&status.unwritten);
-        warnings
-    }
-
-    /// Shows a message, also if nothing else is shown.
-    fn warn(&self, text: &str) {
-        match &self.medium {
-            Medium::Nothing => crate::ui::remark(text),
-            Medium::Bar(_) | Medium::Lines | Medium::Notices => self.notice(text),
-        }
-    }
-
-    /// Shows what happens while there is no status yet.
-    pub(crate) fn step(&self, text: &str) {
-        match &self.medium {
-            Medium::Bar(bar) => bar.set_message(text.to_owned()),
-            Medium::Lines => crate::ui::remark(text),
-            Medium::Notices | Medium::Nothing => {}
+    /// Shows what the launcher is doing while there is no status.
+    pub(crate) fn set_activity(&self, text: &str) {
+        match &self.output {
+            Output::Bar(bar) => bar.set_message(text.to_owned()),
+            Output::Lines => remark(text),
+            Output::Notices | Output::Quiet => {}
         }
     }
 
     /// Removes the bar.
     pub(crate) fn clear(&self) {
-        if let Medium::Bar(bar) = &self.medium {
+        if let Output::Bar(bar) = &self.output {
             bar.finish_and_clear();
         }
     }
 
-    /// The progress with the time left, and all other figures.
-    fn parts(&self, status: &Status) -> (String, String) {
-        let words = match status.phase {
-            Phase::Training => return (self.progress(status), self.figures(status)),
-            Phase::Gathering if status.waiting.is_empty() => "servers and workers are joining".to_owned(),
+    /// The write errors that have appeared since the last status. Each is reported once, while there is time to act.
+    fn new_warnings(&mut self, status: &Status) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let failure = &status.checkpoints.failure;
+        if !self.checkpoints_are_failing && !failure.is_empty() {
+            warnings
+                .push(format!("{failure}; training continues, and the next checkpoint will be attempted"));
+        }
+        if self.write_error != status.unwritten && !status.unwritten.is_empty() {
+            warnings.push(status.unwritten.clone());
+        }
+        self.checkpoints_are_failing = !failure.is_empty();
+        self.write_error.clone_from(&status.unwritten);
+        warnings
+    }
+
+    /// The position with the remaining time, and everything else.
+    fn describe(&self, status: &Status) -> (String, String) {
+        let activity = match status.phase {
+            Phase::Training => return (self.position(status), self.details(status)),
+            Phase::Gathering if status.waiting.is_empty() => "waiting for servers and workers".to_owned(),
             Phase::Gathering => status.waiting.clone(),
             Phase::Finishing if !status.unwritten.is_empty() => status.unwritten.clone(),
-            Phase::Finishing => "the result is being collected".to_owned(),
-            Phase::Done => "the result is written".to_owned(),
-            Phase::Failed => format!("the run has failed: {}", status.waiting),
+            Phase::Finishing => "saving the final model".to_owned(),
+            Phase::Done => "saved the final model".to_owned(),
+            Phase::Failed => format!("the run failed: {}", status.waiting),
         };
-        (String::new(), words)
+        (String::new(), activity)
     }
 
-    fn progress(&self, status: &Status) -> String {
-        if status.rounds_target > 0 {
-            let rounds = format!("round {} of {}", grouped(status.rounds), grouped(status.rounds_target));
-            return match self.pace.left_s(status) {
-                Some(left) => format!("{rounds} | {} left", time(left)),
-                None => rounds,
-            };
-        }
-        if status.examples_target.0 == 0 {
-            return format!("{} examples", grouped(status.examples.0));
-        }
-        let passes = |examples: u64| examples as f64 / self.examples_per_pass as f64;
-        let (done, all) = (passes(status.examples.0), short(passes(status.examples_target.0)));
+    fn position(&self, status: &Status) -> String {
+        let epochs = |examples: u64| format!("{:.2}", examples as f64 / self.examples_per_epoch as f64);
+        let position = match (status.rounds_target, status.examples_target.0) {
+            (0, 0) => format!("{} examples", grouped(status.examples.0)),
+            (0, total) => {
+                format!(
+                    "epoch {} of {}",
+                    epochs(status.examples.0),
+                    epochs(total).trim_end_matches('0').trim_end_matches('.')
+                )
+            }
+            (total, _) => format!("round {} of {}", grouped(status.rounds), grouped(total)),
+        };
         match self.pace.left_s(status) {
-            Some(left) => format!("pass {done:.2} of {all} | {} left", time(left)),
-            None => format!("pass {done:.2} of {all}"),
+            Some(left) => format!("{position} | {} left", time(left)),
+            None => position,
         }
     }
 
-    fn figures(&self, status: &Status) -> String {
+    fn details(&self, status: &Status) -> String {
         let mut parts = Vec::new();
         parts.extend(status.loss.map(|loss| format!("loss {loss:.4}")));
         parts.extend(self.accuracy.map(|accuracy| format!("accuracy {}", percent(accuracy))));
         if let Some(rates) = self.pace.rates() {
-            parts.push(format!("{:.1} steps/s", rates.steps));
-            parts.push(format!("{}/s on the wire", bytes(rates.bytes)));
+            parts.extend([format!("{:.1} steps/s", rates.steps), format!("{}/s", bytes(rates.bytes))]);
         }
-        parts.extend(checkpoints(&status.checkpoints, now_us()));
-        if !status.waiting.is_empty() {
-            parts.push(status.waiting.clone());
-        }
+        parts.extend(checkpoints(&status.checkpoints, unix_us(Instant::now())));
+        parts.extend(Some(status.waiting.clone()).filter(|waiting| !waiting.is_empty()));
         parts.join(" | ")
     }
 }
 
-/// Microseconds since 1970, by the clock of this machine.
-pub(crate) fn now_us() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
-}
-
-/// The lineage, which grows with each rollback, and the newest checkpoint with its age.
+/// The lineage, which grows with each rollback, and the latest checkpoint with its age.
 pub(crate) fn checkpoints(status: &CheckpointStatus, now_us: u64) -> Vec<String> {
-    let mut parts = Vec::new();
-    if status.lineage > Lineage(0) {
-        parts.push(format!("lineage {}", status.lineage));
-    }
+    let lineage = (status.lineage > Lineage(0)).then(|| format!("lineage {}", status.lineage));
     let age = |at_us: u64| time(now_us.saturating_sub(at_us) as f64 / 1e6);
-    parts.extend(status.newest.map(|c| format!("checkpoint {}, {} ago", c.number, age(c.at_us))));
-    parts
+    let latest =
+        status.newest.map(|latest| format!("checkpoint {}, {} ago", latest.number, age(latest.at_us)));
+    lineage.into_iter().chain(latest).collect()
 }
 
-fn sentence(evaluation: &Evaluation) -> String {
-    let at = match evaluation.step {
-        Some(step) => format!("step {}, the same on every shard", grouped(step)),
-        None => format!("the {}", evaluation.consistent),
-    };
-    format!("evaluation at {} examples ({at}): {}", grouped(evaluation.examples), evaluation.metrics)
-}
-
-/// A number of passes, without trailing zeros.
-fn short(passes: f64) -> String {
-    let text = format!("{passes:.2}");
-    text.trim_end_matches('0').trim_end_matches('.').to_owned()
+fn format_evaluation(evaluation: &Evaluation) -> String {
+    let step = evaluation.step.map_or_else(String::new, |step| format!(" (step {})", grouped(step)));
+    format!(
+        "evaluation at {} examples{step}: {}",
+        grouped(evaluation.examples),
+        format_metrics(&evaluation.metrics)
+    )
 }
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
-    use crate::testing::status;
+    use crate::testing::{kept, plan_of_model, status};
 
     #[test]
-    fn a_line_says_how_the_run_stands() {
-        let mut show = ProgressReporter { examples_per_pass: 1000, ..ProgressReporter::new(true) };
-        let parts = |show: &ProgressReporter, status: &Status| {
-            let (progress, figures) = show.parts(status);
-            format!("{progress}; {figures}")
-        };
-        assert_eq!(parts(&show, &status(250, 2000)), "pass 0.25 of 2; loss 0.2500");
-        show.pace.add(0.0, &status(0, 2500));
-        show.pace.add(1.0, &status(500, 2500));
-        show.accuracy = Some(0.9);
+    fn a_line_shows_position_and_throughput() {
+        let mut reporter = ProgressReporter { examples_per_epoch: 1000, ..ProgressReporter::new(true) };
+        assert_eq!(reporter.describe(&status(250, 2000)), ("epoch 0.25 of 2".into(), "loss 0.2500".into()));
+        reporter.pace.add(0.0, &status(0, 2500));
+        reporter.pace.add(1.0, &status(500, 2500));
+        reporter.accuracy = Some(0.9);
         let mut now = status(500, 2500);
-        let figures = "loss 0.2500 | accuracy 90.00% | 5.0 steps/s | 2.0 kB/s on the wire";
-        assert_eq!(parts(&show, &now), format!("pass 0.50 of 2.5 | 4 s left; {figures}"));
-        now.waiting = "waiting for worker 1 to come back".into();
-        assert!(parts(&show, &now).ends_with("on the wire | waiting for worker 1 to come back"));
+        let details = "loss 0.2500 | accuracy 90.00% | 5.0 steps/s | 2.0 kB/s";
+        assert_eq!(reporter.describe(&now), ("epoch 0.50 of 2.5 | 4 s left".into(), details.into()));
+        now.waiting = "waiting for worker 1".into();
+        assert_eq!(reporter.describe(&now).1, format!("{details} | waiting for worker 1"));
         now.phase = Phase::Gathering;
-        assert_eq!(show.parts(&now), (String::new(), now.waiting.clone()));
+        assert_eq!(reporter.describe(&now), (String::new(), now.waiting.clone()));
     }
 
     #[test]
-    fn what_cannot_be_written_is_said_once() {
-        let (mut show, mut now) = (ProgressReporter::new(true), status(250, 2000));
-        assert!(show.warnings(&now).is_empty());
-        now.checkpoints.failure = "checkpoint 1 could not be kept: no space".into();
-        let said = "checkpoint 1 could not be kept: no space; the training goes on, and the next checkpoint is tried";
-        assert_eq!(show.warnings(&now), [said]);
-        now.checkpoints.failure = "checkpoint 2 could not be kept: no space".into();
-        now.unwritten = "events.jsonl cannot be written".into();
-        assert_eq!(show.warnings(&now), ["events.jsonl cannot be written"]);
-        assert!(show.warnings(&now).is_empty());
-        (now.phase, now.unwritten) = (Phase::Finishing, "the trained model waits".into());
-        assert_eq!(show.warnings(&now), ["the trained model waits"]);
-        assert_eq!(show.parts(&now).1, "the trained model waits");
+    fn each_write_error_is_reported_once() {
+        let (mut reporter, mut now) = (ProgressReporter::new(true), status(250, 2000));
+        assert!(reporter.new_warnings(&now).is_empty());
+        now.checkpoints.failure = "checkpoint 1 failed".into();
+        assert!(reporter.new_warnings(&now)[0].starts_with("checkpoint 1 failed; training continues"));
+        (now.checkpoints.failure, now.unwritten) = ("checkpoint 2 failed".into(), "the log failed".into());
+        assert_eq!(reporter.new_warnings(&now), ["the log failed"]);
+        assert!(reporter.new_warnings(&now).is_empty());
+        (now.phase, now.unwritten) = (Phase::Finishing, "the model failed".into());
+        assert_eq!(reporter.new_warnings(&now), ["the model failed"]);
+        assert_eq!(reporter.describe(&now).1, "the model failed");
         now.checkpoints.failure.clear();
-        assert!(show.warnings(&now).is_empty());
-        now.checkpoints.failure = "checkpoint 4 could not be kept: no space".into();
-        assert_eq!(show.warnings(&now).len(), 1, "it had gone well in between");
+        assert!(reporter.new_warnings(&now).is_empty());
+        now.checkpoints.failure = "checkpoint 4 failed".into();
+        assert_eq!(reporter.new_warnings(&now).len(), 1, "a checkpoint succeeded in between");
     }
 
     #[test]
-    fn the_newest_checkpoint_is_named_with_its_age() {
+    fn the_latest_checkpoint_is_shown_with_its_age() {
         let mut status = CheckpointStatus::default();
         assert!(checkpoints(&status, 9).is_empty());
-        status.newest = Some(crate::testing::kept(3, 76_800));
+        status.newest = Some(kept(3, 76_800));
         assert_eq!(checkpoints(&status, 12_000_005), ["checkpoint 3, 12 s ago"]);
         status.lineage = Lineage(2);
         assert_eq!(checkpoints(&status, 0), ["lineage 2", "checkpoint 3, 0 s ago"]);
     }
 
     #[test]
-    fn an_evaluation_says_what_its_values_have_in_common() {
-        let mut evaluation = Evaluation {
-            examples: 60_000,
-            pushes: 700,
-            at_us: 0,
-            step: Some(235),
-            metrics: Metrics { accuracy: Some(0.9431), loss: Some(0.19), ..Metrics::default() },
-            consistent: "one step".into(),
-        };
+    fn an_evaluation_names_its_step_if_all_shards_share_it() {
+        let metrics = Metrics { accuracy: Some(0.9431), loss: Some(0.19), ..Metrics::default() };
+        let mut evaluation = Evaluation::new(&plan_of_model("softmax", 1, 1), 60_000, 235, metrics);
         assert_eq!(
-            sentence(&evaluation),
-            "evaluation at 60,000 examples (step 235, the same on every shard): accuracy 94.31%, loss 0.1900"
+            format_evaluation(&evaluation),
+            "evaluation at 60,000 examples (step 235): accuracy 94.31%, loss 0.1900"
         );
-        (evaluation.step, evaluation.consistent) = (None, "newest of each shard".into());
-        assert!(sentence(&evaluation).contains("(the newest of each shard)"));
+        evaluation.step = None;
+        assert!(format_evaluation(&evaluation).starts_with("evaluation at 60,000 examples: "));
     }
 }

@@ -25,6 +25,13 @@ pub(crate) fn path(path: &Path) -> String {
     word(&path.to_string_lossy()).into_owned()
 }
 
+/// The command line of this process, without the directory of the executable.
+pub(crate) fn own_command_line() -> String {
+    std::env::args_os()
+        .skip(1)
+        .fold("windlass".to_owned(), |line, argument| format!("{line} {}", path(argument.as_ref())))
+}
+
 #[cfg(test)]
 mod tests {
     use std::process::Command;

@@ -1,4 +1,4 @@
-//! Comparisons run nothing twice, show a failure as a row, and go on where they were interrupted.
+//! Comparisons run nothing twice, delete no finished run, show a failure as a row, and resume after an interruption.
 
 #![allow(clippy::unwrap_used, reason = "what fails in a helper fails the test")]
 
@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use rustix::process::Signal;
 use serde_json::Value;
-use windlass_process_tests::{Ended, Running, child, mnist, pushes, start, text, until};
+use windlass_process_tests::{Ended, Running, child, mnist, pushes, start, text, train, until};
 
 const WITHIN: Duration = Duration::from_secs(240);
 const SMALL: &str = "--model softmax --clients 10 --workers 2 --servers 1";
@@ -60,7 +60,7 @@ fn a_comparison_is_complete_and_repeats_no_run() {
     let folder = tempfile::tempdir().unwrap();
     let out = folder.path().join("out");
     let modes = format!(
-        "--modes sync,async,fedavg,fedbuff:2 {SMALL} --passes 0.5 --partition shards:2 --target 0.5 --seeds"
+        "--modes sync,async,fedavg,fedbuff:2 {SMALL} --epochs 0.5 --partition shards:2 --target 0.5 --seeds"
     );
     let first = compare(&format!("{modes} 2"), &out);
     for name in ["report.html", "report.json", "report.csv", "curves.csv"] {
@@ -85,21 +85,38 @@ fn a_comparison_is_complete_and_repeats_no_run() {
 
     let before = written(&out.join("runs"));
     let second = compare(&format!("{modes} 2"), &out);
-    assert_eq!(second.stderr.matches("(run before)").count(), 8, "{}", second.stderr);
+    assert_eq!(second.stderr.matches("(cached)").count(), 8, "{}", second.stderr);
     assert_eq!(before, written(&out.join("runs")));
     assert_eq!(found["modes"], report(&out)["modes"]);
     assert_eq!(found["baselines"], report(&out)["baselines"]);
 
     let third = compare(&format!("{modes} 3"), &out);
-    assert_eq!(third.stderr.matches("(run before)").count(), 8, "{}", third.stderr);
+    assert_eq!(third.stderr.matches("(cached)").count(), 8, "{}", third.stderr);
     let after = written(&out.join("runs"));
     assert!(before.iter().all(|(file, time)| after[file] == *time), "what was there is as it was");
     assert_eq!(rows(&report(&out)).len(), 12);
 
-    // The same folder is not for another experiment.
-    let other = command("compare", &format!("{} 2", modes.replace("--passes 0.5", "--passes 0.2")), &out);
-    other.end(WITHIN).failed(2, &["another plan", "--out"]);
-    assert_eq!(after, written(&out.join("runs")));
+    // Other settings get runs of their own, and the earlier ones remain available.
+    let other = compare(&format!("{} 1", modes.replace("--epochs 0.5", "--epochs 0.2")), &out);
+    assert!(!other.stderr.contains("(cached)") && out.join("runs/sync-0.1-1.2/model.safetensors").exists());
+    let last = written(&out.join("runs"));
+    assert!(after.iter().all(|(file, time)| last[file] == *time), "finished runs are untouched");
+    assert_eq!(compare(&format!("{modes} 2"), &out).stderr.matches("(cached)").count(), 8);
+    assert_eq!(found["modes"], report(&out)["modes"]);
+}
+
+/// No machine computes a step of the CNN in a microsecond.
+#[test]
+fn overruns_of_the_step_time_are_a_warning_in_the_summary_and_the_report() {
+    let folder = tempfile::tempdir().unwrap();
+    let flags = "--model cnn --workers 1 --servers 1 --epochs 0.005 --evaluate-every 1000000 --validation 100 --step-time const:1us";
+    let warning = "longer than --step-time";
+    let trained = train(&folder.path().join("run"), flags).end(WITHIN).well();
+    assert!(trained.stdout.contains("step-time overruns") && trained.stderr.contains(warning), "{trained:?}");
+    let out = folder.path().join("out");
+    assert!(compare(&format!("--modes sync --no-baselines {flags}"), &out).stdout.contains("warning: sync"));
+    assert!(report(&out)["warnings"][0].as_str().unwrap().contains(warning));
+    assert!(fs::read_to_string(out.join("report.html")).unwrap().contains(warning));
 }
 
 #[test]
@@ -107,8 +124,8 @@ fn a_rate_that_diverges_is_a_row() {
     let folder = tempfile::tempdir().unwrap();
     let out = folder.path().join("out");
     // The decay multiplies the values by -99 in each step, until no number is left.
-    let arguments = format!("--modes sync,async {SMALL} --passes 0.1 --no-baselines --weight-decay 0.1");
-    let ended = compare(&format!("{arguments} --mode-rates sync=1000"), &out);
+    let arguments = format!("--modes sync,async {SMALL} --epochs 0.1 --no-baselines --weight-decay 0.1");
+    let ended = compare(&format!("{arguments} --mode-lrs sync=1000"), &out);
     assert!(ended.stdout.contains("diverged"), "{}", ended.stdout);
     let rows = rows(&report(&out));
     let shape: Vec<_> = rows.iter().map(|(name, rate, ..)| (name.as_str(), *rate)).collect();
@@ -119,26 +136,26 @@ fn a_rate_that_diverges_is_a_row() {
     assert!(reason.contains("NaN") || reason.contains("inf"), "{reason}");
     let sheet = fs::read_to_string(out.join("report.csv")).unwrap();
     assert!(sheet.lines().any(|line| line.starts_with("sync,1000,true,1,diverged,")), "{sheet}");
-    let again = compare(&format!("{arguments} --mode-rates sync=1000"), &out);
-    assert_eq!(again.stderr.matches("(run before)").count(), 3, "{}", again.stderr);
+    let again = compare(&format!("{arguments} --mode-lrs sync=1000"), &out);
+    assert_eq!(again.stderr.matches("(cached)").count(), 3, "{}", again.stderr);
 }
 
 #[test]
 fn each_mode_chooses_its_rate_from_a_grid() {
     let folder = tempfile::tempdir().unwrap();
     let out = folder.path().join("out");
-    let arguments = format!("--modes sync {SMALL} --passes 0.1 --no-baselines");
-    let grid = "--rate auto --grid 0.05,0.1 --grid-passes 0.1";
+    let arguments = format!("--modes sync {SMALL} --epochs 0.1 --no-baselines");
+    let grid = "--lr auto --grid 0.05,0.1 --grid-epochs 0.1";
     let ended = compare(&format!("{arguments} {grid}"), &out);
     let found = report(&out);
     let choice = &found["rate_choice"]["auto"];
     let tried: Vec<f64> = choice["grid"].as_array().unwrap().iter().map(|r| r.as_f64().unwrap()).collect();
     assert!(tried.contains(&0.05) && tried.contains(&0.1), "{tried:?}");
     assert!(choice["gradient_evaluations"].as_u64().unwrap() > 0, "{choice}");
-    assert_eq!(ended.stderr.matches("choosing the rate of sync").count(), tried.len(), "{}", ended.stderr);
+    assert_eq!(ended.stderr.matches("tuning sync").count(), tried.len(), "{}", ended.stderr);
     // The best of its trials, by the lines that a person reads.
     let score = |rate: f64| -> f64 {
-        let head = format!("choosing the rate of sync: {rate} gives ");
+        let head = format!("tuning sync: lr {rate} gives ");
         let line = ended.stderr.lines().find_map(|line| line.strip_prefix(&head)).unwrap();
         line.trim_end_matches('%').parse().unwrap()
     };
@@ -154,7 +171,7 @@ fn each_mode_chooses_its_rate_from_a_grid() {
 fn an_interrupted_comparison_leaves_nothing_behind_and_goes_on() {
     let folder = tempfile::tempdir().unwrap();
     let out = folder.path().join("out");
-    let arguments = format!("--modes sync,async {SMALL} --passes 2 --no-baselines");
+    let arguments = format!("--modes sync,async {SMALL} --epochs 2 --no-baselines");
     let running = command("compare", &arguments, &out);
     until("the first run is over", || out.join("runs/sync-0.1-1/outcome.json").exists().then_some(()));
     let interrupted = out.join("runs/async-0.1-1");
@@ -169,7 +186,7 @@ fn an_interrupted_comparison_leaves_nothing_behind_and_goes_on() {
     assert!(!interrupted.join("outcome.json").exists() && !out.join("report.json").exists());
     let before = written(&out.join("runs"));
     let ended = compare(&arguments, &out);
-    assert_eq!(ended.stderr.matches("(run before)").count(), 1, "{}", ended.stderr);
+    assert_eq!(ended.stderr.matches("(cached)").count(), 1, "{}", ended.stderr);
     let after = written(&out.join("runs"));
     let of_first = |name: &&String| name.contains("sync-0.1-1") && !name.contains("async");
     assert!(before.keys().filter(of_first).count() > 3);
@@ -184,7 +201,7 @@ fn an_interrupted_comparison_leaves_nothing_behind_and_goes_on() {
 fn baselines_can_be_interrupted() {
     let folder = tempfile::tempdir().unwrap();
     let out = folder.path().join("out");
-    let long = "--modes sync --model 2nn --clients 10 --workers 1 --servers 1 --passes 50 --time-limit 1s";
+    let long = "--modes sync --model 2nn --clients 10 --workers 1 --servers 1 --epochs 50 --time-limit 1s";
     let running = command("compare", long, &out);
     until("the run is over", || out.join("runs/sync-0.1-1/outcome.json").exists().then_some(()));
     running.signal(Signal::INT);
@@ -198,16 +215,16 @@ fn baselines_are_those_of_the_comparison_that_shows_them() {
     let folder = tempfile::tempdir().unwrap();
     let out = folder.path().join("out");
     let notes = |arguments: &str| {
-        compare(&format!("{SMALL} --passes 0.02 {arguments}"), &out);
+        compare(&format!("{SMALL} --epochs 0.02 {arguments}"), &out);
         let baselines = report(&out)["baselines"].as_array().unwrap().clone();
         baselines
             .into_iter()
             .map(|baseline| baseline["note"].as_str().unwrap().to_owned())
             .collect::<Vec<_>>()
     };
-    assert!(notes("--modes sync --rate 0.1").iter().all(|note| note.contains("rate 0.1,")));
-    let notes = notes("--modes async --rate 0.05");
-    assert!(notes.iter().all(|note| note.contains("rate 0.05,")), "{notes:?}");
+    assert!(notes("--modes sync --lr 0.1").iter().all(|note| note.contains("lr 0.1,")));
+    let notes = notes("--modes async --lr 0.05");
+    assert!(notes.iter().all(|note| note.contains("lr 0.05,")), "{notes:?}");
 }
 
 /// The plan in a run's folder has to say what the flags say, or it is not known again.
@@ -215,11 +232,10 @@ fn baselines_are_those_of_the_comparison_that_shows_them() {
 fn whole_batches_are_the_same_plan_the_second_time() {
     let folder = tempfile::tempdir().unwrap();
     let out = folder.path().join("out");
-    let arguments =
-        "--modes fedavg --model softmax --clients 100 --batch inf --passes 0.2 --workers 2 --no-baselines";
+    let arguments = "--modes fedavg --model softmax --clients 100 --batch-size inf --epochs 0.2 --workers 2 --no-baselines";
     compare(arguments, &out);
     let again = compare(arguments, &out);
-    assert_eq!(again.stderr.matches("(run before)").count(), 1, "{}", again.stderr);
+    assert_eq!(again.stderr.matches("(cached)").count(), 1, "{}", again.stderr);
     let plan = fs::read_to_string(out.join("runs/fedavg-0.1-1/plan.toml")).unwrap();
     assert!(!plan.contains("batch = 10"), "{plan}");
 }
@@ -236,11 +252,11 @@ fn a_table_says_plainly_what_was_not_reached_and_repeats_no_run() {
     assert!(cell["rounds"].is_null() && cell["rounds_in_paper"] == 144, "{cell}");
     let best = cell["grid"][0]["best_accuracy"].as_f64().unwrap();
     assert!((0.5..0.97).contains(&best), "{best}");
-    let says = format!("not reached (best {:.2} %)", best * 100.0);
+    let says = format!("not reached (best {:.2}%)", best * 100.0);
     assert!(first.stdout.contains(&says), "{says:?} is not in\n{}", first.stdout);
     let before = written(&out);
     let second = reproduce();
-    assert!(second.stderr.contains("(run before)"), "{}", second.stderr);
+    assert!(second.stderr.contains("(cached)"), "{}", second.stderr);
     assert_eq!(first.stdout, second.stdout);
     assert_eq!(before, written(&out));
 }

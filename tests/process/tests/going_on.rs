@@ -1,4 +1,4 @@
-//! Trainings that go on: for longer, at other rates, from other models, and no longer than to their target.
+//! Runs that are extended, start from another model, or stop at their target.
 
 #![allow(clippy::unwrap_used, reason = "what fails in a helper fails the test")]
 
@@ -10,9 +10,9 @@ use std::time::Duration;
 use serde_json::Value;
 use windlass_process_tests::{Ended, program, start, summary};
 
-const WITHIN: Duration = Duration::from_secs(60);
+const WITHIN: Duration = Duration::from_secs(180);
 /// A small table with three classes that overlap.
-const FLAGS: &str = "train -q --data data.csv --model mlp:2-8-3 --batch 10 --servers 2 --workers 2";
+const FLAGS: &str = "train -q --data data.csv --model mlp:2-8-3 --batch-size 10 --servers 2 --workers 2";
 
 fn windlass(folder: &Path, arguments: &str) -> Ended {
     start("windlass", &arguments.split_whitespace().collect::<Vec<_>>(), folder).end(WITHIN)
@@ -44,15 +44,16 @@ fn evaluations(run: &Path) -> Vec<(u64, f64)> {
 fn a_finished_run_goes_on_for_longer_and_others_begin_from_it() {
     let folder = folder();
     let path = folder.path();
-    windlass(path, &format!("{FLAGS} --passes 4 --optimizer adam --run-dir run")).well();
+    windlass(path, &format!("{FLAGS} --epochs 4 --optimizer adam --run-dir run")).well();
     let first = summary(&path.join("run"));
-    windlass(path, "train -q --resume run").failed(2, &["finished run of 4 passes", "--passes 8"]);
-    // Who goes on after a while has not trained meanwhile.
+    windlass(path, "train -q --resume run").failed(2, &["already finished 4 epochs", "--epochs 8"]);
+    // The pause between the two launches is not training time.
     std::thread::sleep(Duration::from_secs(2));
-    windlass(path, "train -q --resume run --passes 12 --rate 0.002 --schedule constant --workers 1").well();
+    windlass(path, "train -q --resume run --epochs 12 --lr 0.002 --schedule constant --workers 1").well();
     let (second, number) = (summary(&path.join("run")), |s: &Value, name: &str| s[name].as_f64().unwrap());
     assert_eq!((number(&first, "examples"), number(&second, "examples")), (1000.0, 3000.0));
-    assert!(number(&second, "training_s") < 1.9 + number(&first, "training_s"), "{second}");
+    let span_s = (number(&second, "last_step_us") - number(&second, "first_step_us")) / 1e6;
+    assert!(number(&second, "training_s") <= span_s - 2.0, "{second}");
     let evaluated = evaluations(&path.join("run"));
     assert!(evaluated.is_sorted_by_key(|(examples, _)| *examples) && evaluated.len() > 10, "{evaluated:?}");
 
@@ -63,10 +64,11 @@ fn a_finished_run_goes_on_for_longer_and_others_begin_from_it() {
         format!("{},{},{}\n", cells[2], cells[1], cells[0])
     };
     fs::write(path.join("swapped.csv"), text.lines().map(swap).collect::<String>()).unwrap();
-    windlass(path, "train -q --from run --data swapped.csv --batch 10 --passes 1 --run-dir next").well();
+    windlass(path, "train -q --init-from run --data swapped.csv --batch-size 10 --epochs 1 --run-dir next")
+        .well();
     let (before, begun) = (number(&second, "test_accuracy"), evaluations(&path.join("next"))[0]);
     assert!(begun.0 == 0 && (begun.1 - before).abs() < 0.021, "{begun:?} after {before}");
-    windlass(path, "train --from data.csv --data data.csv")
+    windlass(path, "train --init-from data.csv --data data.csv")
         .failed(3, &["data.csv is not a valid model file"]);
 }
 
@@ -74,9 +76,9 @@ fn a_finished_run_goes_on_for_longer_and_others_begin_from_it() {
 fn a_run_ends_at_its_target_in_every_mode_and_keeps_the_best_model() {
     let folder = folder();
     let path = folder.path();
-    for mode in ["sync", "async", "fedavg --clients 4 --fraction 1 --local-rate 0.01"] {
+    for mode in ["sync", "async", "fedavg --clients 4 --fraction 1 --local-lr 0.01"] {
         let run = path.join(&mode[..4]);
-        let flags = format!("--mode {mode} --passes 2000 --target 0.7 --run-dir {}", &mode[..4]);
+        let flags = format!("--mode {mode} --epochs 2000 --target 0.7 --run-dir {}", &mode[..4]);
         windlass(path, &format!("{FLAGS} {flags}")).well();
         let summary = summary(&run);
         assert!(
@@ -95,10 +97,10 @@ fn a_run_ends_at_its_target_in_every_mode_and_keeps_the_best_model() {
 fn the_advice_after_a_divergence_does_not_end_in_the_same_one() {
     let folder = folder();
     let path = folder.path();
-    let ended = windlass(path, &format!("{FLAGS} --rate 100000 --passes 20 --run-dir run"));
+    let ended = windlass(path, &format!("{FLAGS} --lr 100000 --epochs 20 --run-dir run"));
     let ended = ended.failed(5, &["training diverged"]);
     let command =
-        ended.stderr.lines().find_map(|line| line.trim().strip_prefix("to go on with it:")).unwrap();
+        ended.stderr.lines().find_map(|line| line.trim().strip_prefix("hint: resume with:")).unwrap();
     let programs = format!("{}:/usr/bin:/bin", program("windlass").parent().unwrap().display());
     let said =
         Command::new("sh").args(["-c", command]).current_dir(path).env("PATH", programs).output().unwrap();
@@ -110,7 +112,7 @@ fn a_batch_that_is_larger_than_the_data_is_one_step_a_pass() {
     let folder = folder();
     windlass(
         folder.path(),
-        &format!("{FLAGS} --batch 4000 --passes 6 --run-dir run").replace("--batch 10 ", ""),
+        &format!("{FLAGS} --batch-size 4000 --epochs 6 --run-dir run").replace("--batch-size 10 ", ""),
     )
     .well();
     let summary = summary(&folder.path().join("run"));

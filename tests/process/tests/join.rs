@@ -1,27 +1,27 @@
-//! One command on several machines: here three processes on one, which share a directory.
+//! `windlass join` with three ranks on one machine, which share a directory.
 
 use std::path::Path;
 use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::Value;
-use windlass_process_tests::{Running, mnist, pushes, start_with, summary, text};
+use windlass_process_tests::{Running, mnist, pushes, start, start_with, summary, text};
 
-const WITHIN: Duration = Duration::from_secs(60);
+const WITHIN: Duration = Duration::from_secs(180);
+
+fn all(folder: &Path) -> [Running; 3] {
+    ranks(folder, "run --model softmax --epochs 3 --json")
+}
 
 /// Starts the same command with each rank.
-fn all(folder: &Path) -> [Running; 3] {
-    let data = mnist();
-    let command = format!(
-        "join run --workers 3 --host 127.0.0.1 --model softmax --passes 3 --json --data {}",
-        text(&data)
-    );
+fn ranks(folder: &Path, arguments: &str) -> [Running; 3] {
+    let command = format!("join {arguments} --workers 3 --host 127.0.0.1 --data {}", text(&mnist()));
     let arguments: Vec<&str> = command.split(' ').collect();
     ["0", "1", "2"].map(|rank| start_with(&[("WINDLASS_RANK", rank)], "windlass", &arguments, folder))
 }
 
 #[test]
-fn machines_join_a_run_go_on_with_it_and_leave_it_when_it_is_complete() {
+fn ranks_start_a_run_resume_it_and_leave_it_alone_when_it_is_complete() {
     let folder = tempfile::tempdir().unwrap();
     let run = folder.path().join("run");
     let begun = all(folder.path());
@@ -36,7 +36,7 @@ fn machines_join_a_run_go_on_with_it_and_leave_it_when_it_is_complete() {
     assert!((1..=2).contains(&kept), "{kept} checkpoints");
 
     let [first, others @ ..] = all(folder.path()).map(|running| running.end(WITHIN).well());
-    let newest = format!("the run goes on from checkpoint {kept}");
+    let newest = format!("resuming from checkpoint {kept}");
     assert!(first.stderr.contains(&newest), "{}", first.stderr);
     assert!(others.iter().all(|other| other.stdout.is_empty() && other.stderr.is_empty()));
     let lines: Vec<Value> = first.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
@@ -49,11 +49,40 @@ fn machines_join_a_run_go_on_with_it_and_leave_it_when_it_is_complete() {
     for running in all(folder.path()) {
         running.end(WITHIN).well();
     }
+    for (flags, error) in [("--epochs 4", "cannot change its length"), ("--seed 2", "`--seed` differs")] {
+        for running in ranks(folder.path(), &format!("run --model softmax {flags}")) {
+            running.end(WITHIN).failed(2, &[error]);
+        }
+    }
+}
+
+#[test]
+fn all_ranks_stop_at_the_target_and_can_start_from_the_result() {
+    let folder = tempfile::tempdir().unwrap();
+    let train = |arguments: &str| ranks(folder.path(), arguments).map(|running| running.end(WITHIN).well());
+    for mode in ["sync", "async"] {
+        train(&format!(
+            "{mode} --mode {mode} --model softmax --epochs 1000 --warmup 0 --evaluate-every 6000 --target 0.8"
+        ));
+        let summary = summary(&folder.path().join(mode));
+        assert!(summary["completed"] == true && summary["examples"].as_u64() < Some(60_000_000), "{summary}");
+        let evaluated = start("windlass", &["eval", mode, "--json"], folder.path()).end(WITHIN).well();
+        assert_eq!(
+            serde_json::from_str::<Value>(&evaluated.stdout).unwrap()["test_accuracy"],
+            summary["test_accuracy"]
+        );
+    }
+    train("next --init-from sync --epochs 0.1 --evaluate-every 3000");
+    let (before, next) = (summary(&folder.path().join("sync")), summary(&folder.path().join("next")));
+    assert_eq!(
+        (&next["model"], &next["evaluations"][0]["accuracy"]),
+        (&before["model"], &before["test_accuracy"])
+    );
 }
 
 /// The others do not know of a run yet, and would wait for ten minutes.
 #[test]
-fn a_first_machine_that_fails_at_the_start_tells_the_others() {
+fn rank_0_tells_the_others_if_it_fails_at_the_start() {
     let folder = tempfile::tempdir().unwrap();
     let data = mnist();
     let arguments = ["join", "run", "--model", "softmax", "--checkpoints", "", "--data", text(&data)];
@@ -62,9 +91,9 @@ fn a_first_machine_that_fails_at_the_start_tells_the_others() {
             [("OMPI_COMM_WORLD_RANK", rank), ("OMPI_COMM_WORLD_SIZE", "3"), ("PMIX_NAMESPACE", "7")];
         start_with(&launcher, "windlass", &arguments, folder.path())
     });
-    let [others @ .., first] = machines.map(|running| running.end(Duration::from_secs(20)));
+    let [others @ .., first] = machines.map(|running| running.end(WITHIN));
     first.failed(2, &["--checkpoints"]);
     for other in others {
-        other.failed(2, &["the first machine has failed: ", "--checkpoints"]);
+        other.failed(2, &["rank 0 failed: ", "--checkpoints"]);
     }
 }

@@ -9,7 +9,7 @@ use windlass_worker::observer::{Observer, Seen};
 
 use crate::args::RunFlags;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
-use crate::launcher::checkpoint_request::{CheckpointRequest, holds};
+use crate::launcher::checkpoint_request::{CheckpointRequest, describe};
 use crate::launcher::signals::Interrupts;
 use crate::run_dir::discovery::RunAddress;
 
@@ -55,7 +55,7 @@ async fn save(run: &str, address: &RunAddress) -> Outcome<String> {
         match (request, status.phase) {
             (Some(request), _) => {
                 if let Some(outcome) = request.outcome(&status.checkpoints) {
-                    return outcome.map(|checkpoint| holds(&checkpoint)).map_err(failure);
+                    return outcome.map(|checkpoint| describe(&checkpoint)).map_err(failure);
                 }
             }
             (None, Phase::Training) => {

@@ -80,7 +80,7 @@ impl Run {
 /// Runs `windlass checkpoint` with these arguments, in which PLACE is replaced by `place`.
 fn command(place: &str, words: &[&str]) -> Outcome<()> {
     let words = words.iter().map(|&word| if word == "PLACE" { place } else { word });
-    match parse(["windlass", "checkpoint"].into_iter().chain(words)).unwrap().command {
+    match parse(["windlass", "checkpoint"].into_iter().chain(words)).unwrap().0 {
         crate::args::Command::Checkpoint(flags) => {
             tokio::runtime::Runtime::new().unwrap().block_on(run(flags))
         }

@@ -1,5 +1,9 @@
-//! Trains the baselines of a comparison: sequential SGD on all data, and each client alone.
+//! Trains the baselines of a comparison: sequential SGD on the pooled data, and each client alone.
 
+use std::path::Path;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
 use windlass_common::exit::Exit;
 use windlass_common::ids::ClientId;
 use windlass_common::plan::{LocalWork, Plan};
@@ -7,70 +11,105 @@ use windlass_report::Baseline;
 use windlass_worker::data::{Dataset, Owned};
 use windlass_worker::emulation::Emulation;
 use windlass_worker::federated::LocalTraining;
-use windlass_worker::models::by_name;
+use windlass_worker::models::{Model, by_name};
 
+use crate::config::Planned;
 use crate::error::{OrExit, Outcome};
 use crate::evaluation::scorer::{Scorer, all_cores, in_parallel};
+use crate::launcher::signals::Interrupts;
+use crate::run_dir;
+use crate::ui::remark;
 
-/// Examples per step of sequential SGD on all data.
-const POOLED_BATCH: u32 = 64;
+const CACHE_FILE: &str = "baselines.json";
+/// The batch size of SGD on the pooled data.
+const POOLED_BATCH_SIZE: u32 = 64;
 
-/// Trains the baselines for a plan's model, data and seed, with this many passes at this rate.
-///
-/// # Errors
-/// If the model cannot be made or scored.
-pub(crate) fn baselines(
-    plan: &Plan,
-    scorer: &Scorer,
-    passes: f64,
-    rate: f64,
-    told: &mut dyn FnMut(&str),
-) -> Outcome<Vec<Baseline>> {
-    let whole = passes.ceil().max(1.0) as u32;
-    let clients = scorer.clients();
-    told("baseline: pooled sequential SGD");
-    let everything: Vec<u32> = clients.concat();
-    let pooled = Owned::new(train(plan, scorer), vec![everything.clone()], plan.seed, 0.0);
-    let work = LocalWork { batch: Some(POOLED_BATCH), rate, ..LocalWork::default() };
-    let mut trained = Trained::begin(plan)?;
-    let mut curve =
-        vec![(0, scorer.score(&trained.finished(plan), all_cores()).or_exit(Exit::System)?.accuracy())];
-    for pass in 0..whole {
-        trained.pass(&pooled, plan.seed, ClientId(0), pass, &work)?;
-        let score = scorer.score(&trained.finished(plan), all_cores()).or_exit(Exit::System)?;
-        curve.push(((u64::from(pass) + 1) * everything.len() as u64, score.accuracy()));
-    }
-    let mut found = vec![Baseline {
-        name: "pooled sequential SGD".into(),
-        accuracy: curve.last().map_or(f64::NAN, |(_, accuracy)| *accuracy),
-        curve,
-        note: format!(
-            "all data in one place, one process, batch {POOLED_BATCH}, rate {rate}, {whole} passes"
-        ),
-    }];
-    if clients.len() > 1 {
-        told(&format!("baseline: {} clients alone", clients.len()));
-        let alone = alone(plan, scorer, whole, rate)?;
-        let note = format!("its own data only, batch 10, rate {rate}, {whole} passes");
-        let mean = alone.iter().sum::<f64>() / alone.len() as f64;
-        found.push(Baseline {
-            name: "one client alone".into(),
-            accuracy: alone[0],
-            curve: Vec::new(),
-            note: format!("client 0, {note}"),
-        });
-        found.push(Baseline {
-            name: "mean of clients alone".into(),
-            accuracy: mean,
-            curve: Vec::new(),
-            note: format!("{} clients, each {note}", alone.len()),
-        });
-    }
-    Ok(found)
+/// Baselines, with the settings that they depend on.
+#[derive(Serialize, Deserialize)]
+struct Cached {
+    #[serde(rename = "of")]
+    key: String,
+    baselines: Vec<Baseline>,
 }
 
-/// The training examples, scaled as the plan says.
-fn train(plan: &Plan, scorer: &Scorer) -> Dataset {
+/// The baselines for a built-in model, from the cache in `out` if possible. A script has none here.
+pub(super) async fn load_or_train(
+    planned: &Planned,
+    lr: f64,
+    out: &Path,
+    interrupts: &mut Interrupts,
+) -> Outcome<Vec<Baseline>> {
+    let Some(scorer) = &planned.scorer else { return Ok(Vec::new()) };
+    let (plan, scorer) = (planned.plan.clone(), Arc::clone(scorer));
+    let key = (&plan.model, &plan.data, &plan.clients, plan.seed, plan.training.passes, lr);
+    let key = serde_json::to_string(&key).or_exit(Exit::System)?;
+    let cached =
+        std::fs::read_to_string(out.join(CACHE_FILE)).ok().and_then(|text| serde_json::from_str(&text).ok());
+    if let Some(Cached { baselines, .. }) = cached.filter(|cached: &Cached| cached.key == key) {
+        return Ok(baselines);
+    }
+    let cached = Cached { key, baselines: interrupts.run_blocking(move || train(&plan, &scorer, lr)).await? };
+    run_dir::write_whole(out, CACHE_FILE, &serde_json::to_string_pretty(&cached).or_exit(Exit::System)?)?;
+    Ok(cached.baselines)
+}
+
+fn train(plan: &Plan, scorer: &Scorer, lr: f64) -> Outcome<Vec<Baseline>> {
+    let (epochs, clients) = (plan.training.passes.ceil().max(1.0) as u32, scorer.clients().len());
+    remark("baseline: pooled sequential SGD");
+    let mut baselines = vec![pooled(plan, scorer, epochs, lr)?];
+    if clients > 1 {
+        remark(&format!("baseline: {clients} clients alone"));
+        let accuracies = clients_alone(plan, scorer, epochs, lr)?;
+        let baseline = |name: &str, accuracy, who: &str| {
+            let note = format!("{who} its own data only, batch size 10, lr {lr}, {epochs} epochs");
+            Baseline { name: name.into(), accuracy, curve: Vec::new(), note }
+        };
+        let mean = accuracies.iter().sum::<f64>() / clients as f64;
+        baselines.push(baseline("one client alone", accuracies[0], "client 0, on"));
+        baselines.push(baseline("mean of clients alone", mean, &format!("{clients} clients, each on")));
+    }
+    Ok(baselines)
+}
+
+fn pooled(plan: &Plan, scorer: &Scorer, epochs: u32, lr: f64) -> Outcome<Baseline> {
+    let examples = scorer.clients().concat();
+    let examples_per_epoch = examples.len() as u64;
+    let data = Owned::new(scaled_training_set(plan, scorer), vec![examples], plan.seed, 0.0);
+    let work = LocalWork { batch: Some(POOLED_BATCH_SIZE), rate: lr, ..LocalWork::default() };
+    let mut trainer = Trainer::new(plan)?;
+    let mut curve = vec![(0, trainer.accuracy(scorer, all_cores())?)];
+    for epoch in 0..epochs {
+        trainer.train_epoch(&data, ClientId(0), epoch, &work)?;
+        curve.push((u64::from(epoch + 1) * examples_per_epoch, trainer.accuracy(scorer, all_cores())?));
+    }
+    Ok(Baseline {
+        name: "pooled sequential SGD".into(),
+        accuracy: curve[epochs as usize].1,
+        curve,
+        note: format!("all data in one process, batch size {POOLED_BATCH_SIZE}, lr {lr}, {epochs} epochs"),
+    })
+}
+
+/// The test accuracy of each client when it trains alone.
+fn clients_alone(plan: &Plan, scorer: &Scorer, epochs: u32, lr: f64) -> Outcome<Vec<f64>> {
+    let clients = scorer.clients();
+    let data = Owned::new(
+        scaled_training_set(plan, scorer),
+        clients.to_vec(),
+        plan.seed,
+        plan.clients.feature_noise,
+    );
+    let work = LocalWork { rate: lr, ..LocalWork::default() };
+    let train_client = |(): &mut (), client: usize| {
+        let mut trainer = Trainer::new(plan)?;
+        (0..epochs)
+            .try_for_each(|epoch| trainer.train_epoch(&data, ClientId(client as u32), epoch, &work))?;
+        trainer.accuracy(scorer, 1)
+    };
+    in_parallel(all_cores(), clients.len(), || Ok(()), train_client)
+}
+
+fn scaled_training_set(plan: &Plan, scorer: &Scorer) -> Dataset {
     let mut train = scorer.train().clone();
     if let Some(scale) = &plan.data.schema.scale {
         train.apply(scale);
@@ -78,63 +117,49 @@ fn train(plan: &Plan, scorer: &Scorer) -> Dataset {
     train
 }
 
-/// The test accuracy of each client that trains alone.
-fn alone(plan: &Plan, scorer: &Scorer, passes: u32, rate: f64) -> Outcome<Vec<f64>> {
-    let clients = scorer.clients();
-    let data = Owned::new(train(plan, scorer), clients.to_vec(), plan.seed, plan.clients.feature_noise);
-    let work = LocalWork { rate, ..LocalWork::default() };
-    in_parallel(
-        all_cores(),
-        clients.len(),
-        || Ok(()),
-        |(), client| {
-            let mut trained = Trained::begin(plan)?;
-            for pass in 0..passes {
-                trained.pass(&data, plan.seed, ClientId(client as u32), pass, &work)?;
-            }
-            Ok(scorer.score(&trained.finished(plan), 1).or_exit(Exit::System)?.accuracy())
-        },
-    )
-}
-
-/// A model in training.
-struct Trained {
-    model: Box<dyn windlass_worker::models::Model>,
+/// Trains the plan's model in this process.
+struct Trainer<'a> {
+    plan: &'a Plan,
+    model: Box<dyn Model>,
     training: LocalTraining,
-    values: Vec<f32>,
-    push: Vec<f32>,
+    parameters: Vec<f32>,
+    /// The parameters before an epoch minus those after it.
+    delta: Vec<f32>,
 }
 
-impl Trained {
-    fn begin(plan: &Plan) -> Outcome<Self> {
+impl<'a> Trainer<'a> {
+    fn new(plan: &'a Plan) -> Outcome<Self> {
         let model = by_name(&plan.model.name).or_exit(Exit::Input)?;
-        let values = plan.layout().or_exit(Exit::Input)?.initial_values(plan.seed);
-        let push = vec![0.0; values.len()];
-        Ok(Self { model, training: LocalTraining::default(), values, push })
+        let parameters = plan.layout().or_exit(Exit::Input)?.initial_values(plan.seed);
+        Ok(Self {
+            plan,
+            model,
+            training: LocalTraining::default(),
+            delta: vec![0.0; parameters.len()],
+            parameters,
+        })
     }
 
-    /// The values for features as they are.
-    fn finished(&self, plan: &Plan) -> Vec<f32> {
-        let mut values = self.values.clone();
-        plan.result_schema().finish(&plan.model.variables, &mut values);
-        values
-    }
-
-    fn pass(
-        &mut self,
-        data: &Owned,
-        seed: u64,
-        client: ClientId,
-        pass: u32,
-        work: &LocalWork,
-    ) -> Outcome<()> {
-        let key = (seed, client, u64::from(pass));
-        let (model, values, push) = (&mut *self.model, &self.values, &mut self.push);
-        let trained = self.training.train(model, data, key, work, values, push, &mut Emulation::none());
+    fn train_epoch(&mut self, data: &Owned, client: ClientId, epoch: u32, work: &LocalWork) -> Outcome<()> {
+        let (key, emulation) = ((self.plan.seed, client, u64::from(epoch)), &mut Emulation::none());
+        let trained = self.training.train(
+            &mut *self.model,
+            data,
+            key,
+            work,
+            &self.parameters,
+            &mut self.delta,
+            emulation,
+        );
         trained.or_exit(Exit::System)?;
-        for (value, push) in self.values.iter_mut().zip(&self.push) {
-            *value -= push;
-        }
+        self.parameters.iter_mut().zip(&self.delta).for_each(|(parameter, delta)| *parameter -= delta);
         Ok(())
+    }
+
+    fn accuracy(&self, scorer: &Scorer, threads: usize) -> Outcome<f64> {
+        // The test set is unscaled, so the scale is folded into the first layer.
+        let mut parameters = self.parameters.clone();
+        self.plan.result_schema().finish(&self.plan.model.variables, &mut parameters);
+        Ok(scorer.score(&parameters, threads).or_exit(Exit::System)?.accuracy())
     }
 }

@@ -1,4 +1,4 @@
-//! Estimates how much memory the processes of a run take at most, for the limits that schedulers set.
+//! Estimates the peak memory of a run's processes, for a scheduler's memory limits.
 
 use std::fmt;
 
@@ -16,15 +16,15 @@ const PROGRAM: u64 = 24 << 20;
 /// The buffers of a connection.
 const CONNECTION: u64 = 256 << 10;
 
-/// The most memory that each process of a run takes, in bytes.
+/// The peak memory of each process of a run, in bytes.
 ///
-/// It is counted in models, which are 4 bytes per parameter; docs/operations.md has the same table.
+/// It is counted in copies of the model, at 4 bytes per parameter, as in docs/guides/multi-node.md.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Memory {
     /// The server with the largest share of the model.
     pub(crate) server: u64,
     pub(crate) worker: u64,
-    /// The program that starts the others and evaluates the model.
+    /// The launcher, which also evaluates the model.
     pub(crate) launcher: u64,
     /// Whether the size of the data is known, which each worker has in memory.
     knows_data: bool,
@@ -57,9 +57,9 @@ impl Memory {
 /// How many times a server may hold its share of the model.
 fn on_server(plan: &Plan, model: u64) -> u64 {
     let state = plan.optimizer.state_vectors() as u64;
-    let is_kept = plan.checkpoints.every != Every::Never;
-    let values = if is_kept { 3 + 2 * state } else { 2 + state };
-    let residuals = if is_kept { plan.residuals_max() } else { 0 };
+    let has_checkpoints = plan.checkpoints.every != Every::Never;
+    let parameters = if has_checkpoints { 3 + 2 * state } else { 2 + state };
+    let residuals = if has_checkpoints { plan.residuals_max() } else { 0 };
     // Each worker may be sending a push.
     let workers = u64::from(plan.cluster.workers_max() * plan.mode.in_flight());
     let pushes = match &plan.mode {
@@ -75,17 +75,17 @@ fn on_server(plan: &Plan, model: u64) -> u64 {
     let pulls = if let Codec::TopK { .. } | Codec::Int4 = plan.codecs.pull { 3 } else { 0 };
     let room = (SNAPSHOT_BYTES / model.max(1)).clamp(SNAPSHOTS_MIN, SNAPSHOTS_MAX);
     let evaluations = (plan.goal().total() / plan.training.evaluate_every.max(1) + 1).min(room);
-    values + residuals + pushes + pulls + evaluations
+    parameters + residuals + pushes + pulls + evaluations
 }
 
 /// How many times a worker may hold the model.
 fn on_worker(plan: &Plan) -> u64 {
     let workers = u64::from(plan.cluster.workers);
-    let values = match plan.mode.local() {
+    let parameters = match plan.mode.local() {
         Some(_) => 3,
         // Each twice, since gradients stay until all of their bytes have arrived, which takes longer on a busy machine.
         None if plan.mode.in_flight() > 1 => 2 * 4,
-        // A gradient is sent, and the next values come, in parts.
+        // A gradient is sent, and the next parameters arrive, in parts.
         None if plan.training.overlap => 2 * 5,
         None => 2 * 2,
     };
@@ -95,7 +95,7 @@ fn on_worker(plan: &Plan) -> u64 {
         mode if mode.local().is_some() => u64::from(plan.clients.count).div_ceil(workers) + 2,
         _ => 3,
     };
-    values + residuals
+    parameters + residuals
 }
 
 impl fmt::Display for Memory {
@@ -103,8 +103,8 @@ impl fmt::Display for Memory {
         let data = if self.knows_data { "" } else { " and its data" };
         write!(
             f,
-            "memory, at most: {} for each server, {}{data} for each worker, {} for the program that starts them; the first \
-             machine of windlass join has all three: {}{data}",
+            "estimated peak memory: {} for each server, {}{data} for each worker, {} for the launcher; rank 0 of \
+             windlass join runs all three: {}{data}",
             bytes(self.server as f64),
             bytes(self.worker as f64),
             bytes(self.launcher as f64),
@@ -121,7 +121,7 @@ mod tests {
     use crate::testing::plan_of_model;
 
     #[test]
-    fn it_grows_with_what_is_held() {
+    fn optimizer_state_and_checkpoints_add_memory() {
         let plan = plan_of_model("2nn", 2, 1);
         let of = |plan: &Plan| Memory::of(plan, (47 << 20, 8 << 20)).unwrap();
         let usual = of(&plan);
@@ -137,7 +137,7 @@ mod tests {
         assert_eq!(
             more(&|plan| (plan.optimizer, plan.checkpoints.every) = (adam, Every::Steps(9))),
             5.0,
-            "the state is copied with the values"
+            "the state is copied with the parameters"
         );
         assert!(usual.worker > 47 << 20);
         let unknown = Memory::of(&plan, (0, 0)).unwrap().to_string();

@@ -11,35 +11,32 @@ use windlass_common::exit::Exit;
 use windlass_common::ids::ShardId;
 use windlass_common::plan::{Partition, Plan, Scale};
 
-use crate::args::PlanFlags;
-use crate::commands::plan::memory::Memory;
-use crate::config;
+use crate::args::{Given, PlanFlags};
+use crate::config::{Planned, RunConfig};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::script;
 use crate::launcher::signals::Interrupts;
 use crate::ui::format::grouped;
+use memory::Memory;
 
-/// Runs `windlass plan`: checks the flags as training would, and writes the plan that they make.
-///
-/// # Errors
-/// Those of `windlass train` before it starts a process; or if the plan cannot be written.
-pub(crate) async fn run(mut flags: Box<PlanFlags>) -> Outcome<()> {
-    if !flags.source.command.is_empty() {
-        if flags.out.is_some() {
+/// Runs `windlass plan`, which checks the flags as `windlass train` does.
+pub(super) async fn run(flags: &PlanFlags, given: Given) -> Outcome<()> {
+    let config = RunConfig::new(&flags.source, given)?;
+    let name = flags.source.name.clone().unwrap_or_else(|| config.base_name());
+    let model_spec = match config.workload.script() {
+        Some(_) if flags.out.is_some() => {
             return Err(Failure::usage(
-                "a plan does not hold a script's first values; on several machines run windlass join RUN -- COMMAND",
-            ));
+                "`--out` cannot be used with a script, because a plan holds no initial parameters",
+            )
+            .with_hint("run a script on several nodes with `windlass join RUN -- COMMAND`"));
         }
-        script::ask(&mut flags.source, &mut Interrupts::listen()?).await?;
-    }
-    let source = &flags.source;
-    let name = match (&source.name, &source.plan) {
-        (Some(name), _) => name.clone(),
-        (None, Some(file)) => crate::run_dir::read_plan(file)?.name,
-        (None, None) => config::base_name(&source.recipe),
+        Some(command) => {
+            Some(script::inspect(command, &config.draft(&name)?, &mut Interrupts::listen()?).await?)
+        }
+        None => None,
     };
-    let (mut plan, scorer) = config::prepare(source, &name)?;
-    // Features that are only divided have the same scale everywhere.
+    let Planned { mut plan, scorer } = config.plan(&name, model_spec.as_ref())?;
+    // With private data, means and deviations must be pooled over the workers. A fixed divisor need not be.
     let has_means = |scale: &Scale| scale.means.iter().any(|&mean| mean != 0.0);
     plan.data.schema.to_be_pooled =
         plan.clients.partition == Partition::Own && plan.data.schema.scale.as_ref().is_some_and(has_means);
@@ -49,9 +46,9 @@ pub(crate) async fn run(mut flags: Box<PlanFlags>) -> Outcome<()> {
         crate::ui::print(&plan.to_text())?;
     }
     let mut table = table(&plan)?;
-    if let Some(dealing) = scorer.as_ref().and_then(|scorer| scorer.dealing()) {
+    if let Some(split) = scorer.as_ref().and_then(|scorer| scorer.split()) {
         let _ =
-            write!(table, "\n{} clients, {}:\n{}", plan.clients.count, plan.clients.partition, dealing.table);
+            write!(table, "\n{} clients, {}:\n{}", plan.clients.count, plan.clients.partition, split.table);
     }
     let data = scorer.as_ref().map(|scorer| (scorer.train().bytes(), scorer.test().bytes()));
     let _ = writeln!(table, "\n{}", Memory::of(&plan, data.unwrap_or_default())?);
@@ -65,9 +62,8 @@ pub(crate) async fn run(mut flags: Box<PlanFlags>) -> Outcome<()> {
 fn create(file: &Path, text: &str) -> Outcome<()> {
     let created = File::create_new(file).and_then(|mut file| file.write_all(text.as_bytes()));
     created.map_err(|error| match error.kind() {
-        ErrorKind::AlreadyExists => {
-            Failure::usage(format!("--out {} is there already, and is not replaced", file.display()))
-        }
+        ErrorKind::AlreadyExists => Failure::usage(format!("{} already exists", file.display()))
+            .with_hint("remove it, or choose another `--out`"),
         _ => Failure::new(Exit::System, format!("could not write {}: {error}", file.display())),
     })
 }
@@ -76,33 +72,34 @@ fn create(file: &Path, text: &str) -> Outcome<()> {
 fn table(plan: &Plan) -> Outcome<String> {
     let (layout, placement) = (plan.layout().or_exit(Exit::Usage)?, plan.placement().or_exit(Exit::Usage)?);
     let mean = layout.total() as f64 / f64::from(placement.shards());
-    let widest = layout.variables().iter().map(|v| v.name.len()).max().unwrap_or(0).max("variable".len());
+    let widest = layout.variables().iter().map(|v| v.name.len()).max().unwrap_or(0).max("tensor".len());
     let mut text = format!(
         "{:>5}  {:>6}  {:<widest$}  {:>27}  {:>13}  {:>13}\n",
-        "shard", "server", "variable", "range", "values", "share of mean"
+        "shard", "server", "tensor", "range", "parameters", "load / mean"
     );
     for shard in (0..placement.shards()).map(ShardId) {
         let server = plan.cluster.server_of(shard).0;
         for slice in placement.of_shard(shard) {
             let name = &layout.variables()[slice.variable.index()].name;
             let range = format!("{}..{}", slice.start, slice.start + slice.len);
-            let values = grouped(slice.len);
-            let _ = writeln!(text, "{:>5}  {server:>6}  {name:<widest$}  {range:>27}  {values:>13}", shard.0);
+            let parameters = grouped(slice.len);
+            let _ =
+                writeln!(text, "{:>5}  {server:>6}  {name:<widest$}  {range:>27}  {parameters:>13}", shard.0);
         }
-        let values = placement.values_of(shard);
-        let share = values as f64 / mean;
+        let parameters = placement.values_of(shard);
+        let load = parameters as f64 / mean;
         let _ = writeln!(
             text,
-            "{:>5}  {server:>6}  {:<widest$}  {:>27}  {:>13}  {share:>13.4}",
+            "{:>5}  {server:>6}  {:<widest$}  {:>27}  {:>13}  {load:>13.4}",
             shard.0,
             "all",
             "",
-            grouped(values)
+            grouped(parameters)
         );
     }
     let _ = writeln!(
         text,
-        "{} values of {} on {} shards; largest shard / mean shard: {:.4}",
+        "{} parameters of {} on {} shards; largest shard / mean shard: {:.4}",
         grouped(layout.total()),
         plan.model.name,
         placement.shards(),
@@ -117,7 +114,7 @@ mod tests {
     use crate::testing::plan_of_model;
 
     #[test]
-    fn the_table_shows_every_value_once() {
+    fn the_table_shows_every_parameter_once() {
         let plan = plan_of_model("2nn", 2, 2);
         let text = table(&plan).unwrap();
         assert_eq!(text, table(&plan).unwrap());
@@ -131,7 +128,7 @@ mod tests {
         assert!(text.contains("dense1/weight") && text.contains("dense3/bias"));
         let last = text.lines().last().unwrap();
         assert!(
-            last.starts_with("199,210 values of 2nn on 4 shards; largest shard / mean shard: 1.0"),
+            last.starts_with("199,210 parameters of 2nn on 4 shards; largest shard / mean shard: 1.0"),
             "{last}"
         );
         assert!(text.lines().nth(1).unwrap().starts_with("    0       0  dense1/weight"), "{text}");
@@ -139,11 +136,11 @@ mod tests {
 
     #[test]
     fn a_file_is_never_replaced() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("plan.toml");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("plan.toml");
         create(&file, "a").unwrap();
         assert_eq!(create(&file, "b").unwrap_err().exit, Exit::Usage);
         assert_eq!(std::fs::read_to_string(&file).unwrap(), "a");
-        assert_eq!(create(&folder.path().join("no/where"), "").unwrap_err().exit, Exit::System);
+        assert_eq!(create(&directory.path().join("no/where"), "").unwrap_err().exit, Exit::System);
     }
 }

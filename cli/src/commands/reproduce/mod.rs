@@ -1,17 +1,17 @@
-//! Repeats the experiments of a paper: how many rounds federated averaging takes to a test accuracy.
+//! Reproduces the experiments of a paper: how many rounds FedAvg needs to reach a test accuracy.
 
 mod tables;
 
-use std::path::{Path, PathBuf};
-
 use serde_json::json;
 use windlass_common::exit::Exit;
-use windlass_report::{Cost, Outcome as Ended, interval};
+use windlass_report::{Cost, Outcome as RunStatus, interval};
 
-use crate::args::{BatchFlag, ModeName, Paper, RecipeFlags, ReproduceFlags};
-use crate::commands::compare::{Cell, usual_recipe};
+use crate::args::{Given, ModeName, OrInf, Paper, ReproduceFlags, default_training_flags};
+use crate::config::{RunConfig, Workload};
 use crate::error::{Failure, OrExit, Outcome};
+use crate::launcher::experiment::Experiment;
 use crate::launcher::signals::Interrupts;
+use crate::run_dir;
 use crate::ui::format::{bytes, grouped, percent, time};
 use tables::Row;
 
@@ -23,11 +23,11 @@ const ROUNDS_MIN: u64 = 100;
 const TIME_LIMIT: std::time::Duration = std::time::Duration::from_secs(6 * 3600);
 
 /// One experiment at one learning rate: what each seed took to reach the target.
-struct Tried {
-    rate: f64,
+struct Trial {
+    lr: f64,
     costs: Vec<Option<Cost>>,
     best_accuracy: f64,
-    troubles: Vec<String>,
+    problems: Vec<String>,
 }
 
 /// Runs the cells of a table, one after the other.
@@ -37,90 +37,67 @@ struct Tried {
 pub(crate) async fn run(flags: ReproduceFlags) -> Outcome<()> {
     let Paper::Mcmahan = flags.paper;
     let rows = tables::rows(flags.table, flags.rows, &flags.cell).map_err(Failure::usage)?;
-    if let Some(rate) = flags.grid.iter().find(|rate| !(**rate > 0.0 && rate.is_finite())) {
-        return Err(Failure::usage(format!("--grid holds {rate}; rates are numbers above 0")));
-    }
     let mut grid = flags.grid.clone();
     grid.sort_by(f64::total_cmp);
     grid.dedup();
-    if flags.rounds_max == Some(0) {
-        return Err(Failure::usage("--rounds-max is 0; a run has at least one round"));
-    }
-    let out = flags.out.clone().unwrap_or_else(|| "runs/mcmahan".into());
     let mut interrupts = Interrupts::listen()?;
     let mut found = Vec::new();
     for (number, row) in rows.iter().enumerate() {
         crate::ui::remark(&format!("cell {} of {}: {}", number + 1, rows.len(), row.name()));
-        let mut tried = Vec::new();
-        for &rate in &grid {
-            tried.push(attempt(&flags, &out, row, rate, &mut interrupts).await?);
+        let mut trials = Vec::new();
+        for &lr in &grid {
+            trials.push(attempt(&flags, row, lr, &mut interrupts).await?);
         }
-        found.push(tried);
+        found.push(trials);
     }
     let text = report(&flags, &rows, &found);
-    store(&out, &flags, &rows, &found)?;
+    store(&flags, &rows, &found)?;
     crate::ui::print(&text)
 }
 
-async fn attempt(
-    flags: &ReproduceFlags,
-    out: &Path,
-    row: &Row,
-    rate: f64,
-    interrupts: &mut Interrupts,
-) -> Outcome<Tried> {
-    let mut tried = Tried { rate, costs: Vec::new(), best_accuracy: 0.0, troubles: Vec::new() };
+async fn attempt(flags: &ReproduceFlags, row: &Row, lr: f64, interrupts: &mut Interrupts) -> Outcome<Trial> {
+    let mut trials = Trial { lr, costs: Vec::new(), best_accuracy: 0.0, problems: Vec::new() };
     for seed in 1..=u64::from(flags.seeds) {
-        let cell = cell(flags, out, row, rate, seed)?;
-        let found = cell.find(interrupts).await?;
-        let result = found.result(seed, Some(row.target));
-        tried.best_accuracy = tried.best_accuracy.max(result.best_accuracy);
+        let finished = experiment(flags, row, lr, seed)?.run(interrupts).await?;
+        let result = finished.for_report(Some(row.target));
+        trials.best_accuracy = trials.best_accuracy.max(result.best_accuracy);
         let what = match (&result.outcome, &result.at_target) {
             (_, Some(cost)) => format!("{:.1} rounds in {}", cost.steps, time(cost.seconds)),
-            (Ended::Completed, None) => format!("not reached, best {}", percent(result.best_accuracy)),
-            (Ended::Diverged { .. }, None) => "diverged".into(),
-            (Ended::TimedOut { .. }, None) => "stopped at its time limit".into(),
-            (Ended::Failed { reason }, None) => format!("failed: {reason}"),
+            (RunStatus::Completed, None) => format!("not reached, best {}", percent(result.best_accuracy)),
+            (RunStatus::Diverged { .. }, None) => "diverged".into(),
+            (RunStatus::TimedOut { .. }, None) => "timed out".into(),
+            (RunStatus::Failed { reason }, None) => format!("failed: {reason}"),
         };
         if result.at_target.is_none() {
-            tried.troubles.push(what.clone());
+            trials.problems.push(what.clone());
         }
-        let again = if found.is_old { " (run before)" } else { "" };
-        crate::ui::remark(&format!("  rate {rate}, seed {seed}: {what}{again}"));
-        tried.costs.push(result.at_target);
+        let cached = if finished.is_cached { " (cached)" } else { "" };
+        crate::ui::remark(&format!("  lr {lr}, seed {seed}: {what}{cached}"));
+        trials.costs.push(result.at_target);
     }
-    Ok(tried)
+    Ok(trials)
 }
 
-fn cell(flags: &ReproduceFlags, out: &Path, row: &Row, rate: f64, seed: u64) -> Outcome<Cell> {
-    let mut recipe = RecipeFlags {
-        model: row.model.into(),
-        mode: ModeName::Fedavg,
-        workers: flags.workers,
-        seed,
-        batch: Some(BatchFlag(row.batch)),
-        ..usual_recipe()
-    };
-    recipe.clients.clients = Some(CLIENTS);
-    recipe.clients.partition = row.partition.parse().or_fail(Exit::Usage, "--cell")?;
-    recipe.federated.fraction = Some(row.fraction);
-    recipe.federated.local_passes = row.passes;
-    recipe.federated.local_rate = rate;
-    let usual_max = row.paper.map_or(1_000, |rounds| rounds + rounds / 2).max(ROUNDS_MIN);
-    recipe.federated.rounds = Some(flags.rounds_max.unwrap_or(usual_max));
-    Ok(Cell {
-        directory: out.join(format!("{}-rate-{rate}-seed-{seed}", row.folder())),
-        recipe,
-        data: flags.data.clone(),
-        command: Vec::new(),
-        target: Some(row.target),
-        stops_at_target: true,
-        evaluations_per_pass: 1,
+fn experiment(flags: &ReproduceFlags, row: &Row, lr: f64, seed: u64) -> Outcome<Experiment> {
+    let mut settings = default_training_flags();
+    (settings.data.model, settings.data.path) = (row.model.into(), flags.data.clone());
+    (settings.mode.name, settings.cluster.workers) = (ModeName::Fedavg, flags.workers);
+    (settings.optimization.seed, settings.optimization.batch_size) = (seed, Some(OrInf(row.batch_size)));
+    let federated = &mut settings.federated;
+    (federated.clients, federated.fraction) = (Some(CLIENTS), Some(row.fraction));
+    federated.partition = row.partition.parse().or_fail(Exit::Usage, "--cell")?;
+    (federated.local_epochs, federated.local_lr) = (row.epochs, lr);
+    let default_max = row.paper.map_or(1_000, |rounds| rounds + rounds / 2).max(ROUNDS_MIN);
+    federated.rounds = Some(flags.rounds_max.unwrap_or(default_max));
+    Ok(Experiment {
+        directory: flags.out.join(format!("{}-rate-{lr}-seed-{seed}", row.directory_name())),
+        config: RunConfig::without_checkpoints(Workload::BuiltIn, settings, Given::default()),
+        stop_at: Some(row.target),
         time_limit: TIME_LIMIT,
     })
 }
 
-impl Tried {
+impl Trial {
     /// Mean rounds, if every seed has reached the target.
     fn rounds(&self) -> Option<f64> {
         let rounds: Option<Vec<f64>> = self.costs.iter().map(|c| c.as_ref().map(|c| c.steps)).collect();
@@ -133,28 +110,30 @@ impl Tried {
     }
 }
 
-/// The rate that took fewest rounds, and whether it is interior to the grid.
-fn best(tried: &[Tried]) -> Option<(&Tried, bool)> {
-    let rounds = |t: &Tried| t.rounds();
-    let reached = tried.iter().enumerate().filter_map(|(i, t)| rounds(t).map(|rounds| (i, rounds)));
+/// The learning rate that took the fewest rounds, and whether it is interior to the grid.
+fn best(trials: &[Trial]) -> Option<(&Trial, bool)> {
+    let rounds = |t: &Trial| t.rounds();
+    let reached = trials.iter().enumerate().filter_map(|(i, t)| rounds(t).map(|rounds| (i, rounds)));
     let (index, _) = reached.min_by(|a, b| a.1.total_cmp(&b.1))?;
-    Some((&tried[index], index > 0 && index + 1 < tried.len()))
+    Some((&trials[index], index > 0 && index + 1 < trials.len()))
 }
 
-fn report(flags: &ReproduceFlags, rows: &[Row], found: &[Vec<Tried>]) -> String {
+fn report(flags: &ReproduceFlags, rows: &[Row], found: &[Vec<Trial>]) -> String {
     let mut text = format!(
-        "McMahan et al. 2017, table {}: rounds to the target, at the best rate of {} ({} run{} each)\n\n",
+        "McMahan et al. 2017, table {}: rounds to the target, at the best learning rate of {} ({} run{} each)\n\n",
         flags.table,
         flags.grid.iter().map(f64::to_string).collect::<Vec<_>>().join(", "),
         flags.seeds,
         if flags.seeds == 1 { "" } else { "s" }
     );
     let mut lines = vec![
-        ["cell", "paper", "here", "rate", "interior", "wire", "gradients", "time"].map(String::from).to_vec(),
+        ["cell", "paper", "here", "lr", "interior", "traffic", "gradients", "time"]
+            .map(String::from)
+            .to_vec(),
     ];
-    for (row, tried) in rows.iter().zip(found) {
+    for (row, trials) in rows.iter().zip(found) {
         let paper = row.paper.map_or("-".into(), grouped);
-        lines.push(match best(tried) {
+        lines.push(match best(trials) {
             Some((best, is_interior)) => {
                 let rounds: Vec<f64> = best.costs.iter().flatten().map(|c| c.steps).collect();
                 let spread = interval(&rounds).map_or_else(String::new, |(_, half)| format!(" ± {half:.0}"));
@@ -162,7 +141,7 @@ fn report(flags: &ReproduceFlags, rows: &[Row], found: &[Vec<Tried>]) -> String 
                     row.name(),
                     paper,
                     format!("{:.0}{spread}", best.mean(|c| c.steps)),
-                    best.rate.to_string(),
+                    best.lr.to_string(),
                     if is_interior { "yes".into() } else { "no".into() },
                     bytes(best.mean(Cost::wire_bytes)),
                     grouped(best.mean(|c| c.gradient_evaluations) as u64),
@@ -170,7 +149,7 @@ fn report(flags: &ReproduceFlags, rows: &[Row], found: &[Vec<Tried>]) -> String 
                 ]
             }
             None => {
-                let most = tried.iter().map(|t| t.best_accuracy).fold(0.0, f64::max);
+                let most = trials.iter().map(|t| t.best_accuracy).fold(0.0, f64::max);
                 let mut line = vec![row.name(), paper, format!("not reached (best {})", percent(most))];
                 line.resize(8, "-".into());
                 line
@@ -188,12 +167,12 @@ fn report(flags: &ReproduceFlags, rows: &[Row], found: &[Vec<Tried>]) -> String 
         text.push('\n');
     }
     text += "\nThe grid:\n";
-    for (row, tried) in rows.iter().zip(found) {
-        let each: Vec<String> = tried
+    for (row, trials) in rows.iter().zip(found) {
+        let each: Vec<String> = trials
             .iter()
             .map(|t| match t.rounds() {
-                Some(rounds) => format!("{}: {rounds:.0}", t.rate),
-                None => format!("{}: {}", t.rate, t.troubles.join(", ")),
+                Some(rounds) => format!("{}: {rounds:.0}", t.lr),
+                None => format!("{}: {}", t.lr, t.problems.join(", ")),
             })
             .collect();
         text += &format!("  {}: {}\n", row.name(), each.join("; "));
@@ -201,45 +180,44 @@ fn report(flags: &ReproduceFlags, rows: &[Row], found: &[Vec<Tried>]) -> String 
     text
 }
 
-fn store(out: &Path, flags: &ReproduceFlags, rows: &[Row], found: &[Vec<Tried>]) -> Outcome<()> {
+fn store(flags: &ReproduceFlags, rows: &[Row], found: &[Vec<Trial>]) -> Outcome<()> {
     let cells: Vec<_> = rows
         .iter()
         .zip(found)
-        .map(|(row, tried)| {
-            let rates: Vec<_> = tried
+        .map(|(row, trials)| {
+            let rates: Vec<_> = trials
                 .iter()
-                .map(|t| json!({ "rate": t.rate, "seeds": t.costs, "best_accuracy": t.best_accuracy }))
+                .map(|t| json!({ "rate": t.lr, "seeds": t.costs, "best_accuracy": t.best_accuracy }))
                 .collect();
             json!({
                 "cell": row.name(), "target": row.target, "rounds_in_paper": row.paper,
-                "rate": best(tried).map(|(t, _)| t.rate), "is_interior": best(tried).map(|(_, is)| is),
-                "rounds": best(tried).and_then(|(t, _)| t.rounds()), "grid": rates,
+                "rate": best(trials).map(|(t, _)| t.lr), "is_interior": best(trials).map(|(_, is)| is),
+                "rounds": best(trials).and_then(|(t, _)| t.rounds()), "grid": rates,
             })
         })
         .collect();
-    let file: PathBuf = out.join(format!("table-{}.json", flags.table));
     let text = serde_json::to_string_pretty(&cells).or_exit(Exit::System)?;
-    std::fs::write(&file, text).or_fail(Exit::System, format!("could not write {}", file.display()))
+    run_dir::write_whole(&flags.out, &format!("table-{}.json", flags.table), &text)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn tried(rate: f64, rounds: &[Option<f64>]) -> Tried {
+    fn trials(lr: f64, rounds: &[Option<f64>]) -> Trial {
         let cost = |r: &Option<f64>| r.map(|steps| Cost { steps, ..Cost::default() });
-        Tried { rate, costs: rounds.iter().map(cost).collect(), best_accuracy: 0.9, troubles: Vec::new() }
+        Trial { lr, costs: rounds.iter().map(cost).collect(), best_accuracy: 0.9, problems: Vec::new() }
     }
 
     #[test]
-    fn the_best_rate_is_the_one_with_fewest_rounds_where_all_seeds_arrive() {
+    fn the_best_learning_rate_has_the_fewest_rounds_with_all_seeds_at_the_target() {
         let grid = [
-            tried(0.1, &[Some(60.0), Some(70.0)]),
-            tried(0.2, &[Some(40.0), Some(50.0)]),
-            tried(0.4, &[Some(10.0), None]),
+            trials(0.1, &[Some(60.0), Some(70.0)]),
+            trials(0.2, &[Some(40.0), Some(50.0)]),
+            trials(0.4, &[Some(10.0), None]),
         ];
         let (found, is_interior) = best(&grid).unwrap();
-        assert_eq!((found.rate, found.rounds(), is_interior), (0.2, Some(45.0), true));
+        assert_eq!((found.lr, found.rounds(), is_interior), (0.2, Some(45.0), true));
         assert!(!best(&grid[..2]).unwrap().1);
         assert!(best(&grid[2..]).is_none());
     }

@@ -9,12 +9,12 @@ pub(super) struct Row {
     pub(super) model: &'static str,
     /// Test accuracy to reach.
     pub(super) target: f64,
-    /// C, the share of clients in a round; 0 is one client.
+    /// C, the fraction of clients in a round; 0 is one client.
     pub(super) fraction: f64,
-    /// E, a client's passes in a round.
-    pub(super) passes: u32,
-    /// B, a client's batch; `None` is all of its data.
-    pub(super) batch: Option<u32>,
+    /// E, the local epochs per round.
+    pub(super) epochs: u32,
+    /// B, the local batch size; `None` is all of its data.
+    pub(super) batch_size: Option<u32>,
     pub(super) partition: &'static str,
     /// Rounds in the paper; `None` where it did not reach the target in its time.
     pub(super) paper: Option<u64>,
@@ -23,20 +23,20 @@ pub(super) struct Row {
 impl Row {
     /// The experiment in words.
     pub(super) fn name(&self) -> String {
-        let batch = self.batch.map_or("inf".to_owned(), |b| b.to_string());
-        let Self { model, fraction, passes, partition, .. } = self;
-        format!("{model} E={passes} B={batch} C={fraction} {partition}")
+        let batch = self.batch_size.map_or("inf".to_owned(), |b| b.to_string());
+        let Self { model, fraction, epochs, partition, .. } = self;
+        format!("{model} E={epochs} B={batch} C={fraction} {partition}")
     }
 
-    pub(super) fn folder(&self) -> String {
+    pub(super) fn directory_name(&self) -> String {
         self.name().replace([' ', '=', ':'], "-")
     }
 
     fn value(&self, name: &str) -> Option<String> {
         Some(match name {
             "C" => self.fraction.to_string(),
-            "E" => self.passes.to_string(),
-            "B" => self.batch.map_or("inf".to_owned(), |b| b.to_string()),
+            "E" => self.epochs.to_string(),
+            "B" => self.batch_size.map_or("inf".to_owned(), |b| b.to_string()),
             "partition" => self.partition.to_owned(),
             _ => return None,
         })
@@ -50,12 +50,15 @@ pub(super) fn rows(table: u32, rows: Rows, conditions: &[String]) -> Result<Vec<
         (1, Rows::Cnn) => by_fraction("cnn", 0.99, 5, &CNN_BY_FRACTION),
         (2, _) => by_work("cnn", 0.99, &CNN_BY_WORK),
         (4, _) => by_work("2nn", 0.97, &TWO_NN_BY_WORK),
-        _ => return Err(format!("--table is {table}; tables 1, 2 and 4 concern MNIST")),
+        _ => return Err(format!("--table is {table}; hint: use 1, 2 or 4, the tables about MNIST")),
     };
     let mut found = all;
     for condition in conditions {
-        let wrong =
-            || format!("--cell {condition:?} is no condition; write C=0.1, E=1, B=10 or partition=iid");
+        let wrong = || {
+            format!(
+                "invalid `--cell {condition}`; hint: use conditions such as C=0.1, E=1, B=10 or partition=iid"
+            )
+        };
         let (name, value) = condition.split_once('=').ok_or_else(wrong)?;
         // Numbers are compared by value, so that 0.10 finds 0.1.
         let same = |found: &str| match (found.parse::<f64>(), value.parse::<f64>()) {
@@ -119,7 +122,7 @@ const TWO_NN_BY_WORK: [ByWork; 9] = [
     (20, Some(10), [32, 738]),
 ];
 
-fn by_fraction(model: &'static str, target: f64, passes: u32, cells: &[ByFraction]) -> Vec<Row> {
+fn by_fraction(model: &'static str, target: f64, epochs: u32, cells: &[ByFraction]) -> Vec<Row> {
     let columns = [(None, "iid"), (Some(10), "iid"), (None, "shards:2"), (Some(10), "shards:2")];
     let row = |(fraction, rounds): &ByFraction| {
         let fraction = *fraction;
@@ -127,8 +130,8 @@ fn by_fraction(model: &'static str, target: f64, passes: u32, cells: &[ByFractio
             model,
             target,
             fraction,
-            passes,
-            batch,
+            epochs,
+            batch_size: batch,
             partition,
             paper,
         };
@@ -138,13 +141,13 @@ fn by_fraction(model: &'static str, target: f64, passes: u32, cells: &[ByFractio
 }
 
 fn by_work(model: &'static str, target: f64, cells: &[ByWork]) -> Vec<Row> {
-    let row = |&(passes, batch, rounds): &ByWork| {
+    let row = |&(epochs, batch, rounds): &ByWork| {
         let cell = move |(partition, rounds): (&'static str, u64)| Row {
             model,
             target,
             fraction: 0.1,
-            passes,
-            batch,
+            epochs,
+            batch_size: batch,
             partition,
             paper: Some(rounds),
         };
@@ -165,7 +168,7 @@ mod tests {
     #[test]
     fn cells_are_found_by_what_they_are() {
         let one = found(1, &["C=0.1", "B=10", "partition=iid"]).unwrap();
-        assert_eq!((one.len(), one[0].paper, one[0].passes), (1, Some(87), 1));
+        assert_eq!((one.len(), one[0].paper, one[0].epochs), (1, Some(87), 1));
         assert_eq!(found(1, &["C=1", "B=10", "partition=iid"]).unwrap()[0].paper, Some(70));
         assert_eq!(found(1, &["C=0.1", "B=10", "partition=shards:2"]).unwrap()[0].paper, Some(664));
         assert_eq!(found(4, &["E=1", "B=10"]).unwrap()[0].paper, Some(92));

@@ -41,7 +41,7 @@ const CONNECTION_LOST: &str = "lost the connection to the run";
 pub(crate) async fn run(flags: TopFlags) -> Outcome<()> {
     let mut interrupts = Interrupts::listen()?;
     let address = RunAddress::of(&flags.run.address, flags.run.identity.as_deref())?;
-    let timeout = Duration::from_secs(flags.connect_deadline);
+    let timeout = Duration::from_secs(flags.connect_timeout);
     let connected = tokio::select! {
         connected = Observer::watch(&address.coordinator, &address.identity, timeout) => connected,
         () = interrupts.next() => return Err(interrupted()),
@@ -60,7 +60,7 @@ pub(crate) async fn run(flags: TopFlags) -> Outcome<()> {
 
 /// Reconnects after the connection was lost, for as long as the run may wait for its servers.
 async fn reconnect(flags: &TopFlags, plan: &Plan, cause: ClientError) -> Outcome<StatusStream> {
-    let timeout = Duration::from_secs(plan.cluster.join_deadline_s.max(flags.connect_deadline));
+    let timeout = Duration::from_secs(plan.cluster.join_deadline_s.max(flags.connect_timeout));
     let started_at = Instant::now();
     // The discovery files are removed when the run ends, and written again when it resumes.
     while started_at.elapsed() < timeout

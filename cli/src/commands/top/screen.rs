@@ -9,7 +9,7 @@ use windlass_common::wire::{Blocked, Phase, ShardStatus, Status, Wait, WorkerSta
 use super::table::{Column, Line, Severity, table, truncate, wrap};
 use crate::ui::format::{bytes, counted, grouped, percent, time};
 use crate::ui::pace::Pace;
-use crate::ui::progress::{checkpoints, now_us};
+use crate::ui::progress::checkpoints;
 
 /// A shard that has been silent for this many microseconds is listed first.
 const SHARD_SILENT_US: u64 = 3_000_000;
@@ -119,7 +119,7 @@ fn header(status: &Status, plan: &Plan, pace: &Pace, width: usize) -> Vec<Line> 
         let full = status.placement.iter().filter(|replica| replica.is_full).count();
         stats.push(format!("{full} of {} standbys ready", status.placement.len()));
     }
-    stats.extend(checkpoints(&status.checkpoints, now_us()));
+    stats.extend(checkpoints(&status.checkpoints, windlass_process::unix_us(std::time::Instant::now())));
     let severity = if status.phase == Phase::Failed { Severity::Error } else { Severity::Normal };
     let padding = width.saturating_sub(title.chars().count() + phase.chars().count());
     vec![

@@ -1,4 +1,4 @@
-//! Runs one child process, from its start to its exit.
+//! Runs one child process from its start to its exit.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write;
@@ -15,36 +15,26 @@ use tokio::sync::{mpsc, oneshot};
 use windlass_common::exit::Exit;
 use windlass_transport::Role;
 
+use super::program::{Exited, Program, name_of};
 use super::tail::{Lines, Tail};
-use super::{Exited, Program, name_of};
 use crate::error::{OrExit, Outcome};
 
-/// How long the output of a process is still read after its end. Reading takes longer only if another process
-/// has inherited the pipes.
-const LAST_WORDS: Duration = Duration::from_millis(500);
-
-/// A request to end a process.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Order {
-    /// End in good order (SIGTERM).
-    Terminate,
-    /// End at once (SIGKILL).
-    Kill,
-}
+/// How long output is still read after the process exits. It takes longer only if another process has inherited
+/// the pipes.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A process whose exit has not been reported yet.
 #[derive(Debug)]
 pub(super) struct Child {
-    orders: mpsc::UnboundedSender<Order>,
-    /// Standard input of the process. Nothing is written to it. It closes when this program ends, however
-    /// that happens, and the process then ends too.
-    _leash: Option<ChildStdin>,
+    signals: mpsc::UnboundedSender<Signal>,
+    /// Never written to. It closes however the launcher ends, which tells servers and workers to exit.
+    _stdin: Option<ChildStdin>,
 }
 
 impl Child {
-    pub(super) fn tell(&self, order: Order) {
-        // If nothing receives the order, the process has ended.
-        let _ = self.orders.send(order);
+    pub(super) fn signal(&self, signal: Signal) {
+        // Without a receiver, the process has already exited.
+        let _ = self.signals.send(signal);
     }
 }
 
@@ -53,7 +43,7 @@ struct Log {
     tail: Tail,
 }
 
-/// Starts a process in a group of its own, so that the terminal's Ctrl-C reaches only this program.
+/// Starts a process in its own process group, so that Ctrl-C reaches only the launcher.
 pub(super) fn start(
     role: Role,
     program: &Program,
@@ -72,24 +62,23 @@ pub(super) fn start(
         .kill_on_drop(true)
         .spawn()
         .or_fail(Exit::System, format!("could not start {} ({})", name_of(role), program.file.display()))?;
-    // A started process has an id until it has been waited for.
-    let process = child.id().unwrap_or_default();
-    let leash = child.stdin.take();
+    let (pid, stdin) = (child.id().expect("it has not been waited for"), child.stdin.take());
     let log = Arc::new(Mutex::new(Log { file, tail: Tail::default() }));
     let (first_sender, first_line) = oneshot::channel();
-    let is_shown = program.is_shown;
-    let (output, errors) = (is_shown.then_some(Terminal::Output), is_shown.then_some(Terminal::Errors));
-    let stdout = child.stdout.take();
-    let stdout =
-        stdout.map(|stream| tokio::spawn(keep(stream, Arc::clone(&log), Some(first_sender), output)));
+    let echoes = program.echoes_output;
+    let stdout = child.stdout.take().map(|stream| {
+        tokio::spawn(copy_to_log(stream, Arc::clone(&log), Some(first_sender), echoes.then(std::io::stdout)))
+    });
     let stderr = child.stderr.take();
-    let stderr = stderr.map(|stream| tokio::spawn(keep(stream, Arc::clone(&log), None, errors)));
-    let (orders, mut queue) = mpsc::unbounded_channel();
+    let stderr = stderr.map(|stream| {
+        tokio::spawn(copy_to_log(stream, Arc::clone(&log), None, echoes.then(std::io::stderr)))
+    });
+    let (signals, mut queue) = mpsc::unbounded_channel();
     tokio::spawn(async move {
         let status = loop {
             tokio::select! {
                 status = child.wait() => break status,
-                Some(order) = queue.recv() => obey(&mut child, order),
+                Some(signal) = queue.recv() => send(&child, signal),
             }
         };
         let drained = async {
@@ -97,69 +86,44 @@ pub(super) fn start(
                 let _ = reader.await;
             }
         };
-        let _ = tokio::time::timeout(LAST_WORDS, drained).await;
-        // What has been shown is not said again.
-        let last_lines = if is_shown { Vec::new() } else { log.lock().tail.lines() };
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, drained).await;
+        let last_lines = if echoes { Vec::new() } else { log.lock().tail.lines() };
         // Waiting fails only if something else has reaped the process, and nothing in this program does.
         if let Ok(status) = status {
-            let _ = exits.send(Exited { role, process, status, last_lines });
+            let _ = exits.send(Exited { role, pid, status, last_lines });
         }
     });
-    Ok((Child { orders, _leash: leash }, first_line))
+    Ok((Child { signals, _stdin: stdin }, first_line))
 }
 
-fn obey(child: &mut tokio::process::Child, order: Order) {
-    // The id is there until the process has been waited for, so it cannot belong to another process yet.
-    let id = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
-    if let Some(id) = id {
-        let signal = match order {
-            Order::Terminate => Signal::TERM,
-            Order::Kill => Signal::KILL,
-        };
-        let _ = kill_process(id, signal);
+fn send(child: &tokio::process::Child, signal: Signal) {
+    // The id is available only until the process has been waited for, so it cannot have been reused.
+    if let Some(pid) = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw) {
+        let _ = kill_process(pid, signal);
     }
 }
 
-/// Where the output of a process is shown.
-#[derive(Clone, Copy, Debug)]
-enum Terminal {
-    Output,
-    Errors,
-}
-
-impl Terminal {
-    /// Writes this as it is. A reader that has gone must not stop the run.
-    fn show(self, bytes: &[u8]) {
-        let _ = match self {
-            Self::Output => {
-                std::io::stdout().lock().write_all(bytes).and_then(|()| std::io::stdout().flush())
-            }
-            Self::Errors => std::io::stderr().lock().write_all(bytes),
-        };
-    }
-}
-
-/// Copies a stream to the log as it arrives, and sends its first line.
-async fn keep(
+/// Copies a stream to the log, and to `echo`, as it arrives. Sends its first line to `first_line`.
+async fn copy_to_log(
     mut stream: impl AsyncRead + Unpin,
     log: Arc<Mutex<Log>>,
-    mut first: Option<oneshot::Sender<String>>,
-    shown: Option<Terminal>,
+    mut first_line: Option<oneshot::Sender<String>>,
+    mut echo: Option<impl Write>,
 ) {
-    let mut buffer = vec![0; 8192];
-    let mut lines = Lines::default();
+    let (mut buffer, mut lines) = (vec![0; 8192], Lines::default());
     while let Ok(count @ 1..) = stream.read(&mut buffer).await {
-        if let Some(terminal) = shown {
-            terminal.show(&buffer[..count]);
+        let bytes = &buffer[..count];
+        // Neither a closed terminal nor a full disk may stop the run.
+        if let Some(echo) = &mut echo {
+            let _ = echo.write_all(bytes).and_then(|()| echo.flush());
         }
         let mut log = log.lock();
-        // A full disk must not stop the run.
-        let _ = log.file.write_all(&buffer[..count]);
-        lines.push(&buffer[..count], &mut log.tail);
+        let _ = log.file.write_all(bytes);
+        lines.push(bytes, &mut log.tail);
         if let Some(line) = &lines.first
-            && let Some(first) = first.take()
+            && let Some(sender) = first_line.take()
         {
-            let _ = first.send(line.clone());
+            let _ = sender.send(line.clone());
         }
     }
     lines.end(&mut log.lock().tail);

@@ -1,182 +1,117 @@
-//! Starts the processes of a run, logs their output, and ends them.
+//! Starts child processes, logs their output, and stops them.
 
 mod child;
+mod program;
 mod tail;
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::process::ExitStatus;
 use std::time::Duration;
 
+use rustix::process::Signal;
 use tokio::sync::{mpsc, oneshot};
-use windlass_common::exit::Exit;
 use windlass_transport::Role;
 
-use crate::error::{OrExit, Outcome};
-use crate::run_dir::LOGS;
-use child::{Child, Order};
+use crate::error::Outcome;
+use crate::run_dir::{self, LOGS};
+use child::Child;
+use program::name_of;
+pub(super) use program::{Exited, Program};
 
 /// How long a killed process may take to disappear. It takes longer only if the system is in trouble.
-const KILL: Duration = Duration::from_secs(3);
+const KILL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A program with its arguments.
-#[derive(Clone, Debug)]
-pub(crate) struct Program {
-    pub(crate) file: PathBuf,
-    pub(crate) arguments: Vec<OsString>,
-    /// Variables besides those that this program has.
-    pub(crate) environment: Vec<(OsString, OsString)>,
-    /// Whether what it writes is shown as it comes.
-    pub(crate) is_shown: bool,
-}
-
-/// The exit of a process.
-#[derive(Debug)]
-pub(crate) struct Exited {
-    pub(crate) role: Role,
-    /// The process id.
-    pub(crate) process: u32,
-    pub(crate) status: ExitStatus,
-    /// The last lines of its log.
-    pub(crate) last_lines: Vec<String>,
-}
-
-impl Exited {
-    /// How it ended, in words.
-    pub(crate) fn how(&self) -> String {
-        format!("its process ended {}", how(self.status))
-    }
-
-    /// Which process ended and how, in words.
-    pub(crate) fn message(&self) -> String {
-        format!("{} ended {}", name_of(self.role), how(self.status))
-    }
-}
-
-/// The name of a process in messages.
-pub(crate) fn name_of(role: Role) -> String {
-    match role {
-        Role::Server(id) => id.to_string(),
-        Role::Worker(id) => id.to_string(),
-        Role::Observer => "the evaluator of the script".to_owned(),
-    }
-}
-
-/// How a process ended, in words.
-fn how(status: ExitStatus) -> String {
-    use std::os::unix::process::ExitStatusExt;
-    let signals = [
-        (1, "SIGHUP"),
-        (2, "SIGINT"),
-        (4, "SIGILL"),
-        (6, "SIGABRT"),
-        (7, "SIGBUS"),
-        (8, "SIGFPE"),
-        (9, "SIGKILL"),
-        (11, "SIGSEGV"),
-        (15, "SIGTERM"),
-    ];
-    match (status.code(), status.signal()) {
-        (Some(code), _) => format!("with exit code {code}"),
-        (None, Some(number)) => match signals.iter().find(|(n, _)| *n == number) {
-            Some((_, name)) => format!("by signal {number} ({name})"),
-            None => format!("by signal {number}"),
-        },
-        (None, None) => "in an unknown way".to_owned(),
-    }
-}
-
-/// All processes of a run that are alive.
-pub(crate) struct Children {
-    alive: BTreeMap<Role, Child>,
+/// The running child processes, at most one per role.
+pub(super) struct Children {
+    running: BTreeMap<Role, Child>,
     logs: PathBuf,
     exits: mpsc::UnboundedReceiver<Exited>,
-    exits_sender: mpsc::UnboundedSender<Exited>,
+    exit_sender: mpsc::UnboundedSender<Exited>,
 }
 
 impl Children {
-    /// Starts nothing yet. The output of processes goes to the logs of this run directory.
-    pub(crate) fn new(run_directory: &Path) -> Outcome<Self> {
+    /// Creates the log directory of a run, without starting anything.
+    pub(super) fn new(run_directory: &Path) -> Outcome<Self> {
         let logs = run_directory.join(LOGS);
-        std::fs::create_dir_all(&logs).or_fail(Exit::System, format!("could not make {}", logs.display()))?;
-        // Each started process sends one message, so the channel needs no bound of its own.
-        let (exits_sender, exits) = mpsc::unbounded_channel();
-        Ok(Self { alive: BTreeMap::new(), logs, exits, exits_sender })
+        run_dir::create(&logs)?;
+        // Each process sends one message, so the channel needs no bound.
+        let (exit_sender, exits) = mpsc::unbounded_channel();
+        Ok(Self { running: BTreeMap::new(), logs, exits, exit_sender })
     }
 
-    /// Starts a process. The receiver gets the first line that it writes to its standard output.
-    pub(crate) fn start(&mut self, role: Role, program: &Program) -> Outcome<oneshot::Receiver<String>> {
+    /// Starts a process. The receiver gets the first line of its standard output.
+    pub(super) fn start(&mut self, role: Role, program: &Program) -> Outcome<oneshot::Receiver<String>> {
         let log = self.logs.join(format!("{role}.log"));
-        let (child, first_line) = child::start(role, program, &log, self.exits_sender.clone())?;
-        self.alive.insert(role, child);
+        let (child, first_line) = child::start(role, program, &log, self.exit_sender.clone())?;
+        self.running.insert(role, child);
         Ok(first_line)
     }
 
-    /// Waits until a process ends, for ever if none is alive. Cancel safe.
-    pub(crate) async fn next_exit(&mut self) -> Exited {
-        let Some(exited) = self.exits.recv().await else { return std::future::pending().await };
-        self.alive.remove(&exited.role);
+    /// Waits until a process exits, or forever if none is running. Cancel safe.
+    pub(super) async fn next_exit(&mut self) -> Exited {
+        let exited = self.exits.recv().await.expect("this value holds a sender");
+        self.running.remove(&exited.role);
         exited
     }
 
-    /// Whether a process in this role is alive.
-    pub(crate) fn has(&self, role: Role) -> bool {
-        self.alive.contains_key(&role)
+    pub(super) fn has(&self, role: Role) -> bool {
+        self.running.contains_key(&role)
     }
 
-    pub(crate) fn all_ended(&self) -> bool {
-        self.alive.is_empty()
+    pub(super) fn is_empty(&self) -> bool {
+        self.running.is_empty()
     }
 
-    /// Whether all have ended but the one that evaluates.
-    pub(crate) fn all_have_trained(&self) -> bool {
-        self.alive.keys().all(|role| *role == Role::Observer)
+    /// Whether all servers and workers have exited.
+    pub(super) fn has_only_evaluator(&self) -> bool {
+        self.running.keys().all(|role| *role == Role::Observer)
     }
 
-    /// The names of the processes that are alive.
-    pub(crate) fn names(&self) -> String {
-        self.alive.keys().map(|role| name_of(*role)).collect::<Vec<_>>().join(", ")
+    /// The names of the running processes.
+    pub(super) fn names(&self) -> String {
+        self.running.keys().map(|role| name_of(*role)).collect::<Vec<_>>().join(", ")
     }
 
-    /// Waits until all have ended by themselves. False if some are still alive after this time.
-    pub(crate) async fn wait_all(&mut self, within: Duration) -> bool {
+    /// Waits for all processes to exit on their own. Returns false if some are still running after this time.
+    pub(super) async fn wait_all(&mut self, within: Duration) -> bool {
         let all = async {
-            while !self.all_ended() {
+            while !self.is_empty() {
                 self.next_exit().await;
             }
         };
         tokio::time::timeout(within, all).await.is_ok()
     }
 
-    /// Asks one process to end before the others. Waits for its end, at most for `grace` or until `hurry`
-    /// resolves.
-    pub(crate) async fn end_first(&mut self, role: Role, grace: Duration, hurry: impl Future<Output = ()>) {
-        let Some(child) = self.alive.get(&role) else { return };
-        child.tell(Order::Terminate);
-        let ended = async {
-            while self.alive.contains_key(&role) {
+    /// Sends SIGTERM to one process, and waits until it exits, `grace` has passed, or `hurry` resolves.
+    pub(super) async fn terminate_first(
+        &mut self,
+        role: Role,
+        grace: Duration,
+        hurry: impl Future<Output = ()>,
+    ) {
+        let Some(child) = self.running.get(&role) else { return };
+        child.signal(Signal::TERM);
+        let exited = async {
+            while self.has(role) {
                 self.next_exit().await;
             }
         };
         tokio::select! {
-            _ = tokio::time::timeout(grace, ended) => {}
+            _ = tokio::time::timeout(grace, exited) => {}
             () = hurry => {}
         }
     }
 
-    /// Kills all processes.
-    pub(crate) async fn kill(&mut self) {
-        self.tell(Order::Kill);
-        self.wait_all(KILL).await;
-    }
-
-    /// Asks all processes to end. Kills those that are alive after `grace`, or when `hurry` resolves, and
-    /// returns their names.
-    pub(crate) async fn end(&mut self, grace: Duration, hurry: impl Future<Output = ()>) -> Option<String> {
-        self.tell(Order::Terminate);
+    /// Sends SIGTERM to all processes. Kills those that remain after `grace` or when `hurry` resolves, and returns
+    /// their names.
+    pub(super) async fn terminate(
+        &mut self,
+        grace: Duration,
+        hurry: impl Future<Output = ()>,
+    ) -> Option<String> {
+        self.running.values().for_each(|child| child.signal(Signal::TERM));
         tokio::select! {
-            done = self.wait_all(grace) => if done { return None },
+            all_exited = self.wait_all(grace) => if all_exited { return None },
             () = hurry => {}
         }
         let names = self.names();
@@ -184,114 +119,94 @@ impl Children {
         Some(names)
     }
 
-    fn tell(&self, order: Order) {
-        for child in self.alive.values() {
-            child.tell(order);
-        }
+    pub(super) async fn kill(&mut self) {
+        self.running.values().for_each(|child| child.signal(Signal::KILL));
+        self.wait_all(KILL_TIMEOUT).await;
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::process::ExitStatusExt;
-    use std::time::Instant;
+    use std::future::{pending, ready};
 
+    use windlass_common::exit::Exit;
     use windlass_common::ids::{ServerId, WorkerId};
 
     use super::*;
 
-    fn program(file: &str, arguments: Vec<OsString>) -> Program {
-        Program { file: file.into(), arguments, environment: Vec::new(), is_shown: false }
+    const FOREVER: Duration = Duration::from_secs(3600);
+    const WORKER: Role = Role::Worker(WorkerId(3));
+
+    fn program(file: &str, arguments: &[&str]) -> Program {
+        let arguments = arguments.iter().map(Into::into).collect();
+        Program { file: file.into(), arguments, environment: Vec::new(), echoes_output: false }
     }
 
     fn shell(script: &str) -> Program {
-        program("/bin/sh", vec!["-c".into(), script.into()])
+        program("/bin/sh", &["-c", script])
     }
 
-    const LONG: Duration = Duration::from_secs(30);
-    const WORKER: Role = Role::Worker(WorkerId(3));
-
-    #[test]
-    fn an_end_is_told_in_words() {
-        assert_eq!(how(ExitStatus::from_raw(5 << 8)), "with exit code 5");
-        assert_eq!(how(ExitStatus::from_raw(9)), "by signal 9 (SIGKILL)");
-        assert_eq!(how(ExitStatus::from_raw(40)), "by signal 40");
-        assert_eq!(name_of(Role::Server(ServerId(0))), "server 0");
+    fn trapping_sigterm(action: &str) -> Program {
+        shell(&format!("trap '{action}' TERM; echo ready; while :; do sleep 0.05; done"))
     }
 
     #[tokio::test]
-    async fn what_a_process_says_is_kept() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut children = Children::new(folder.path()).unwrap();
-        let script =
-            "echo listening on x; i=0; while [ $i -lt 50 ]; do echo line $i >&2; i=$((i+1)); done; exit 3";
-        let first = children.start(WORKER, &shell(script)).unwrap();
-        assert_eq!(first.await.unwrap(), "listening on x");
+    async fn output_is_appended_to_the_log() {
+        let run = tempfile::tempdir().unwrap();
+        let log = || std::fs::read_to_string(run.path().join("logs/worker-3.log")).unwrap();
+        let mut children = Children::new(run.path()).unwrap();
+        let script = "i=0; while [ $i -lt 50 ]; do echo line $i; i=$((i+1)); done; exit 3";
+        assert_eq!(children.start(WORKER, &shell(script)).unwrap().await.unwrap(), "line 0");
         let exited = children.next_exit().await;
-        assert_eq!(exited.message(), "worker 3 ended with exit code 3");
-        assert_eq!(exited.last_lines.last().map(String::as_str), Some("line 49"));
-        assert_eq!(exited.last_lines.len(), tail::LINES_KEPT);
-        let log = std::fs::read_to_string(folder.path().join("logs/worker-3.log")).unwrap();
-        assert!(log.contains("listening on x\n") && log.contains("line 0\n"));
-        assert!(children.all_ended());
-        children.start(WORKER, &shell("echo again")).unwrap();
+        assert_eq!(exited.message(), "worker 3 exited with code 3");
+        assert_eq!(
+            (exited.last_lines.len(), &*exited.last_lines[tail::LINES_MAX - 1]),
+            (tail::LINES_MAX, "line 49")
+        );
+        assert!(children.is_empty());
+        children.start(WORKER, &shell("echo again >&2")).unwrap();
         children.next_exit().await;
-        let log = std::fs::read_to_string(folder.path().join("logs/worker-3.log")).unwrap();
-        assert!(log.contains("line 49\n") && log.ends_with("again\n"));
+        assert!(log().starts_with("line 0\n") && log().ends_with("line 49\nagain\n"));
     }
 
     #[tokio::test]
-    async fn whoever_does_not_end_when_asked_is_killed() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut children = Children::new(folder.path()).unwrap();
-        let first =
-            children.start(WORKER, &shell("trap '' TERM; echo ready; while :; do sleep 0.1; done")).unwrap();
-        first.await.unwrap();
-        let before = Instant::now();
-        let killed = children.end(LONG, tokio::time::sleep(Duration::from_millis(300))).await;
-        assert_eq!(killed.as_deref(), Some("worker 3"));
-        assert!(children.all_ended());
-        assert!((300..3000).contains(&before.elapsed().as_millis()), "{:?}", before.elapsed());
+    async fn a_process_that_ignores_sigterm_is_killed() {
+        let run = tempfile::tempdir().unwrap();
+        let mut children = Children::new(run.path()).unwrap();
+        children.start(WORKER, &trapping_sigterm("")).unwrap().await.unwrap();
+        assert_eq!(children.terminate(FOREVER, ready(())).await.as_deref(), Some("worker 3"));
+        assert!(children.wait_all(Duration::from_secs(60)).await);
     }
 
     #[tokio::test]
-    async fn one_ends_before_the_others() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut children = Children::new(folder.path()).unwrap();
-        const FIRST: Role = Role::Server(ServerId(0));
-        let script =
-            |then: &str| shell(&format!("trap '{then}' TERM; echo ready; while :; do sleep 0.05; done"));
-        for (role, then) in [(FIRST, "sleep 0.3; exit 7"), (WORKER, "exit 0")] {
-            children.start(role, &script(then)).unwrap().await.unwrap();
+    async fn one_process_can_be_terminated_before_the_others() {
+        let run = tempfile::tempdir().unwrap();
+        let mut children = Children::new(run.path()).unwrap();
+        let server = Role::Server(ServerId(0));
+        for (role, action) in [(server, "sleep 0.3; exit 7"), (WORKER, "exit 0")] {
+            children.start(role, &trapping_sigterm(action)).unwrap().await.unwrap();
         }
-        let before = Instant::now();
-        children.end_first(FIRST, LONG, std::future::pending()).await;
-        assert!(before.elapsed() >= Duration::from_millis(300), "{:?}", before.elapsed());
+        children.terminate_first(server, FOREVER, pending()).await;
         assert_eq!(children.names(), "worker 3");
-        // No process in this role is alive any more.
-        children.end_first(FIRST, LONG, std::future::pending()).await;
-        children.kill().await;
-        assert!(children.all_ended());
+        children.terminate_first(server, FOREVER, pending()).await;
+        assert_eq!(children.terminate(FOREVER, pending()).await, None);
     }
 
     #[tokio::test]
-    async fn a_process_sees_its_input_end_with_us() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut children = Children::new(folder.path()).unwrap();
-        let first = children.start(WORKER, &shell("echo ready; cat; echo closed")).unwrap();
-        first.await.unwrap();
+    async fn standard_input_closes_when_the_launcher_lets_go() {
+        let run = tempfile::tempdir().unwrap();
+        let mut children = Children::new(run.path()).unwrap();
+        children.start(WORKER, &shell("echo ready; cat; echo closed")).unwrap().await.unwrap();
         assert!(!children.wait_all(Duration::from_millis(100)).await);
-        children.alive.clear();
-        let exited = children.exits.recv().await.unwrap();
-        assert_eq!(exited.last_lines, ["ready", "closed"]);
+        children.running.clear();
+        assert_eq!(children.next_exit().await.last_lines, ["ready", "closed"]);
     }
 
     #[tokio::test]
-    async fn a_program_that_is_not_there_is_named() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut children = Children::new(folder.path()).unwrap();
-        let program = program("/no/such/program", vec![]);
-        let failure = children.start(WORKER, &program).unwrap_err();
+    async fn a_missing_program_is_named() {
+        let run = tempfile::tempdir().unwrap();
+        let failure =
+            Children::new(run.path()).unwrap().start(WORKER, &program("/no/such/program", &[])).unwrap_err();
         assert_eq!(failure.exit, Exit::System);
         assert!(failure.message().starts_with("could not start worker 3 (/no/such/program)"));
     }

@@ -1,9 +1,9 @@
-//! Keeps the last lines of a process's output.
+//! Retains the last lines of a process's output.
 
 use std::collections::VecDeque;
 
-/// Number of lines that are kept.
-pub(crate) const LINES_KEPT: usize = 20;
+/// The number of lines that are retained.
+pub(crate) const LINES_MAX: usize = 20;
 /// Longer lines are cut off at this many bytes.
 const LINE_BYTES_MAX: usize = 2000;
 
@@ -15,7 +15,7 @@ pub(crate) struct Tail {
 
 impl Tail {
     fn add(&mut self, line: &[u8]) {
-        if self.lines.len() == LINES_KEPT {
+        if self.lines.len() == LINES_MAX {
             self.lines.pop_front();
         }
         self.lines.push_back(readable(line));
@@ -26,7 +26,7 @@ impl Tail {
     }
 }
 
-/// Cuts one stream of bytes into lines.
+/// Splits a stream of bytes into lines.
 #[derive(Debug, Default)]
 pub(crate) struct Lines {
     unfinished: Vec<u8>,
@@ -38,11 +38,11 @@ impl Lines {
     /// Takes the bytes that were read, and adds each line that ends in them to the tail.
     pub(crate) fn push(&mut self, mut bytes: &[u8], tail: &mut Tail) {
         while let Some(end) = bytes.iter().position(|&b| b == b'\n') {
-            self.keep(&bytes[..end]);
+            self.append(&bytes[..end]);
             self.finish(tail);
             bytes = &bytes[end + 1..];
         }
-        self.keep(bytes);
+        self.append(bytes);
     }
 
     /// The stream has ended. An unfinished last line counts as a line.
@@ -52,7 +52,7 @@ impl Lines {
         }
     }
 
-    fn keep(&mut self, bytes: &[u8]) {
+    fn append(&mut self, bytes: &[u8]) {
         let room = LINE_BYTES_MAX - self.unfinished.len();
         self.unfinished.extend_from_slice(&bytes[..bytes.len().min(room)]);
     }
@@ -64,7 +64,7 @@ impl Lines {
     }
 }
 
-/// A line as text. Control characters are replaced, so that it cannot steer the terminal it is shown on.
+/// A line as text. Control characters are replaced, so that it cannot send escape sequences to the terminal.
 fn readable(line: &[u8]) -> String {
     let text = String::from_utf8_lossy(line);
     text.trim_end().chars().map(|c| if c.is_control() && c != '\t' { '\u{fffd}' } else { c }).collect()
@@ -84,24 +84,24 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_put_together_from_pieces() {
+    fn lines_are_assembled_from_pieces() {
         assert_eq!(tail_of(&[b"a", b"b\nc", b"\n", b"\n", b"d"]), ["ab", "c", "", "d"]);
         assert!(tail_of(&[]).is_empty());
         assert_eq!(tail_of(&[b"a\r\n"]), ["a"]);
     }
 
     #[test]
-    fn only_the_last_lines_and_the_starts_of_long_ones_are_kept() {
+    fn old_lines_are_dropped_and_long_ones_truncated() {
         let many: String = (0..100).map(|i| format!("{i}\n")).collect();
         let kept = tail_of(&[many.as_bytes()]);
-        assert_eq!((kept.len(), kept[0].as_str()), (LINES_KEPT, "80"));
+        assert_eq!((kept.len(), kept[0].as_str()), (LINES_MAX, "80"));
         let long = vec![b'x'; 10 * LINE_BYTES_MAX];
         let kept = tail_of(&[&long, &long, b"\nshort\n"]);
         assert_eq!((kept[0].len(), kept[1].as_str()), (LINE_BYTES_MAX, "short"));
     }
 
     #[test]
-    fn what_would_steer_a_terminal_is_replaced() {
+    fn control_characters_are_replaced() {
         assert_eq!(tail_of(&[b"\x1b[2Jx\xff\n"]), ["\u{fffd}[2Jx\u{fffd}"]);
     }
 }

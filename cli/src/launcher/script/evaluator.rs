@@ -1,79 +1,82 @@
-//! Has a process of the user's script score the values of its model.
+//! Evaluates parameters in a dedicated process of the user's script.
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncWriteExt, BufReader};
 use tokio::net::UnixListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
-use windlass_common::plan::TEXT_BYTES_MAX;
+use windlass_common::records::Metrics;
+use windlass_ps::{SNAPSHOT_BYTES, SNAPSHOTS_MAX, SNAPSHOTS_MIN};
 
-use super::socket::{Hello, introduce, write};
-use crate::evaluation::evaluator::Metrics;
+use super::socket::{Hello, bind, handshake, read_line, write_line};
+use crate::error::Outcome;
+use crate::evaluation::evaluator::EvalBackend;
 
-/// Values to be scored, and who waits for what they are worth.
 struct Request {
-    values: Arc<Vec<f32>>,
-    answer: oneshot::Sender<Metrics>,
+    parameters: Arc<Vec<f32>>,
+    reply: oneshot::Sender<Metrics>,
 }
 
-/// The evaluator of a script: one process more, which joins as workers do, and then calls the function that the
-/// script has for it.
+/// A handle to the process that calls the script's evaluation function.
 #[derive(Clone, Debug)]
 pub(crate) struct ScriptEvaluator {
     requests: Arc<Mutex<Option<mpsc::Sender<Request>>>>,
-    attending: AbortHandle,
+    task: AbortHandle,
 }
 
 impl ScriptEvaluator {
-    /// Attends to the process that connects there. Must be called on the runtime.
-    pub(super) fn listen(listener: UnixListener, hello: Hello) -> Self {
+    /// Serves the process that connects to this socket. Must be called on the runtime.
+    pub(super) fn listen(socket: &Path, hello: &Hello) -> Outcome<Self> {
+        let (listener, hello) = (bind(socket)?, hello.for_evaluator());
         let (requests, queue) = mpsc::channel(1);
-        let attending = tokio::spawn(async move {
-            if let Err(error) = attend(&listener, &hello, queue).await {
-                tracing::debug!(%error, "the evaluator of a script has broken off");
+        let task = tokio::spawn(async move {
+            if let Err(error) = serve(&listener, &hello, queue).await {
+                tracing::debug!(%error, "the script's evaluator disconnected");
             }
         });
-        Self { requests: Arc::new(Mutex::new(Some(requests))), attending: attending.abort_handle() }
+        Ok(Self { requests: Arc::new(Mutex::new(Some(requests))), task: task.abort_handle() })
     }
 
-    /// Waits for the metrics of these values. Not to be called on the runtime.
-    ///
-    /// # Errors
-    /// If the process is gone.
-    pub(crate) fn score(&self, values: &Arc<Vec<f32>>) -> Result<Metrics, String> {
-        let gone = || "the process in which the script evaluates is gone".to_owned();
-        let requests = self.requests.lock().clone().ok_or_else(gone)?;
-        let (answer, metrics) = oneshot::channel();
-        let request = Request { values: Arc::clone(values), answer };
-        requests.blocking_send(request).map_err(|_| gone())?;
-        metrics.blocking_recv().map_err(|_| gone())
-    }
-
-    /// Lets the process end. Whoever waits for it no longer does.
-    pub(crate) fn close(&self) {
+    /// Disconnects the process, and fails pending evaluations.
+    pub(super) fn close(&self) {
         self.requests.lock().take();
-        self.attending.abort();
+        self.task.abort();
     }
 }
 
-async fn attend(
+impl EvalBackend for ScriptEvaluator {
+    fn evaluate(&self, parameters: &Arc<Vec<f32>>) -> Result<Metrics, String> {
+        let gone = || "the script's evaluator has exited".to_owned();
+        let requests = self.requests.lock().clone().ok_or_else(gone)?;
+        let (reply, metrics) = oneshot::channel();
+        requests.blocking_send(Request { parameters: Arc::clone(parameters), reply }).map_err(|_| gone())?;
+        metrics.blocking_recv().map_err(|_| gone())
+    }
+
+    /// The first evaluation waits for the script's imports, while the servers exit with the run. So every snapshot
+    /// that they hold is fetched early.
+    fn prefetch(&self, model_bytes: u64) -> usize {
+        (SNAPSHOT_BYTES / model_bytes.max(1)).clamp(SNAPSHOTS_MIN, SNAPSHOTS_MAX) as usize
+    }
+}
+
+async fn serve(
     listener: &UnixListener,
     hello: &Hello,
     mut requests: mpsc::Receiver<Request>,
 ) -> io::Result<()> {
     let (reader, mut writer) = listener.accept().await?.0.into_split();
     let mut reader = BufReader::new(reader);
-    introduce(&mut reader, &mut writer, hello).await?;
-    while let Some(Request { values, answer }) = requests.recv().await {
-        write(&mut writer, &"evaluate").await?;
-        writer.write_all(bytemuck::cast_slice(&values)).await?;
-        let mut line = Vec::new();
-        (&mut reader).take(TEXT_BYTES_MAX as u64).read_until(b'\n', &mut line).await?;
-        // Nobody may wait any more.
-        let _ = answer.send(serde_json::from_slice(&line)?);
+    handshake(&mut reader, &mut writer, hello).await?;
+    while let Some(Request { parameters, reply }) = requests.recv().await {
+        write_line(&mut writer, &"evaluate").await?;
+        writer.write_all(bytemuck::cast_slice(&parameters)).await?;
+        // The caller may have stopped waiting.
+        let _ = reply.send(read_line(&mut reader).await?);
     }
     Ok(())
 }

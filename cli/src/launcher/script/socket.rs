@@ -1,212 +1,201 @@
-//! Talks to the workers of a script: one socket for each, on which lines of JSON go back and forth.
+//! Exchanges lines of JSON with a script's workers, over one Unix socket per worker.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use serde::Serialize;
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use windlass_common::exit::Exit;
 use windlass_common::ids::WorkerId;
 use windlass_common::layout::VALUES_MAX;
-use windlass_common::plan::{TEXT_BYTES_MAX, UpdateRule};
+use windlass_common::plan::{Every, Plan, TEXT_BYTES_MAX};
 
+use crate::args::ModeName;
+use crate::config::ModelSpec;
 use crate::error::{OrExit, Outcome};
 
-/// What a worker is told when it connects.
+/// The launcher's first message to a process.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Hello {
-    pub(super) rank: u32,
+    rank: u32,
     pub(super) size: u32,
-    pub(super) seed: u64,
-    pub(super) mode: String,
-    /// How long it trains by itself before it pushes; without either, one step.
-    pub(super) every_steps: Option<u64>,
-    pub(super) every_seconds: Option<u64>,
-    /// With 2 it trains on while its last push is answered.
-    pub(super) in_flight: u32,
-    /// The directory of the run, where it may keep what it needs if it is started again.
-    pub(super) directory: PathBuf,
-    /// Whether this process is to evaluate the model, and not to train it.
-    pub(super) evaluates: bool,
+    seed: u64,
+    mode: String,
+    /// The interval between synchronizations. Without either, the worker pushes in every step.
+    every_steps: Option<u64>,
+    every_seconds: Option<u64>,
+    /// With 2, the worker keeps training while its last push is answered.
+    in_flight: u32,
+    /// The run directory, where the worker saves what it needs after a restart.
+    directory: PathBuf,
+    /// Whether this process evaluates the model instead of training it.
+    evaluates: bool,
 }
 
-/// What a worker trains. The values that it begins with follow, as f32 in the order of the variables.
-#[derive(Clone, Debug, Default, Deserialize, PartialEq)]
-pub(super) struct Joining {
-    /// Names and shapes.
-    pub(super) variables: Vec<(String, Vec<u64>)>,
-    /// Examples in one pass over the data; 0 if that is not known.
-    #[serde(default)]
-    pub(super) examples: u64,
-    /// The optimizer of the servers, if they are to have the script's.
-    #[serde(default)]
-    pub(super) optimizer: Option<String>,
-    /// How each variable is updated; empty if all are alike.
-    #[serde(default)]
-    pub(super) updates: Vec<UpdateRule>,
-    /// A digest of the parameters that are not trained.
-    #[serde(default)]
-    pub(super) untrained: String,
-    /// Clients, and how often each is trained, in modes in which clients train by themselves.
-    #[serde(default)]
-    pub(super) clients: Option<u32>,
-    #[serde(default)]
-    pub(super) rounds: Option<u64>,
-    /// The fraction of them that a round asks.
-    #[serde(default)]
-    pub(super) fraction: Option<f64>,
-    /// Whether the script can evaluate the model.
-    #[serde(default)]
-    pub(super) evaluates: bool,
-}
-
-impl Joining {
-    /// One that stands for any, to check flags with.
-    pub(super) fn any() -> Self {
-        let variables = vec![("any".into(), vec![1 << 20])];
-        Self { variables, examples: 1, rounds: Some(1), ..Self::default() }
+impl Hello {
+    /// The message for worker 0.
+    pub(super) fn new(plan: &Plan, run: &Path) -> Self {
+        let interval = plan.training.interval;
+        let every = interval.map(|interval| interval.every);
+        Self {
+            rank: 0,
+            size: plan.cluster.workers,
+            seed: plan.seed,
+            mode: ModeName::of(&plan.mode).to_string(),
+            every_steps: if let Some(Every::Steps(steps)) = every { Some(steps) } else { None },
+            every_seconds: if let Some(Every::Seconds(seconds)) = every { Some(seconds) } else { None },
+            in_flight: interval.map_or(plan.mode.in_flight(), |interval| interval.in_flight),
+            directory: std::path::absolute(run).unwrap_or_else(|_| run.to_owned()),
+            evaluates: false,
+        }
     }
 
-    fn values(&self) -> Option<u64> {
-        let of = |shape: &[u64]| shape.iter().try_fold(1_u64, |product, &size| product.checked_mul(size));
-        let all = self.variables.iter().try_fold(0_u64, |sum, (_, shape)| sum.checked_add(of(shape)?));
-        all.filter(|&values| values <= VALUES_MAX)
+    pub(super) fn for_evaluator(&self) -> Self {
+        Self { evaluates: true, ..self.clone() }
     }
 }
 
-/// What the first worker has said.
+/// A process's reply: a [`ModelSpec`], followed by its initial parameters as f32.
 #[derive(Debug)]
-pub(super) struct Joined {
-    pub(super) joining: Joining,
-    pub(super) values: Vec<f32>,
+pub(crate) struct Declared {
+    pub(crate) spec: ModelSpec,
+    pub(crate) parameters: Vec<f32>,
 }
 
-/// The answer to a worker that joins.
+/// The launcher's answer to that reply.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Answer {
-    Admitted(Place),
+    Admitted(Admission),
     Refused(String),
 }
 
 /// How a worker reaches its run.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Place {
+pub(crate) struct Admission {
     /// The address of server 0, or the file that holds it.
     pub(crate) coordinator: String,
     pub(crate) identity: PathBuf,
-    /// How long to try, in seconds.
-    pub(crate) connect_deadline: u64,
+    #[serde(rename = "connect_deadline")]
+    pub(crate) connect_timeout_s: u64,
 }
 
-/// What workers wait for.
-type Places = BTreeMap<WorkerId, Place>;
+type Admissions = watch::Sender<BTreeMap<WorkerId, Admission>>;
 
-/// The sockets of all workers on this machine.
+/// The sockets of all workers on this node.
 #[derive(Debug)]
 pub(super) struct Sockets {
-    folder: PathBuf,
-    places: watch::Sender<Places>,
-    joined: mpsc::Receiver<Joined>,
-    /// Ends with this value.
-    _attending: JoinSet<()>,
+    directory: PathBuf,
+    admissions: Admissions,
+    declared: mpsc::Receiver<Declared>,
+    /// Aborted when this value is dropped.
+    _tasks: JoinSet<()>,
 }
 
 impl Sockets {
-    /// Makes a socket for each worker and attends to whoever connects there.
-    ///
-    /// # Errors
-    /// If a socket cannot be made.
-    pub(super) fn listen(folder: &Path, hellos: impl Iterator<Item = Hello>) -> Outcome<Self> {
-        let (places, joined) = (watch::Sender::new(Places::new()), mpsc::channel(1));
-        let mut attending = JoinSet::new();
-        for hello in hellos {
-            let path = path(folder, WorkerId(hello.rank));
-            let listener = UnixListener::bind(&path)
-                .or_fail(Exit::System, format!("could not make the socket {}", path.display()))?;
-            let (places, tell) = (places.clone(), joined.0.clone());
-            attending.spawn(async move {
-                // One process at a time has the socket; after its death another one.
+    /// Opens a socket for each worker, and serves the processes that connect.
+    pub(super) fn listen(directory: &Path, hello: &Hello, workers: &[WorkerId]) -> Outcome<Self> {
+        let (admissions, (sender, declared)) = (Admissions::default(), mpsc::channel(1));
+        // Only the first worker's declaration is used.
+        let mut sender = Some(sender);
+        let mut tasks = JoinSet::new();
+        for &worker in workers {
+            let listener = bind(&path(directory, worker))?;
+            let (hello, admissions, sender) =
+                (Hello { rank: worker.0, ..hello.clone() }, admissions.clone(), sender.take());
+            tasks.spawn(async move {
+                // One process at a time uses the socket. After a restart, the next one connects.
                 while let Ok((stream, _)) = listener.accept().await {
-                    if let Err(error) = attend(stream, &hello, &places, &tell).await {
-                        tracing::debug!(%error, rank = hello.rank, "a script has broken off");
+                    if let Err(error) = serve(stream, &hello, &admissions, sender.as_ref()).await {
+                        tracing::debug!(%error, rank = hello.rank, "a script disconnected");
                     }
                 }
             });
         }
-        Ok(Self { folder: folder.to_owned(), places, joined: joined.1, _attending: attending })
+        Ok(Self { directory: directory.to_owned(), admissions, declared, _tasks: tasks })
     }
 
     pub(super) fn path(&self, worker: WorkerId) -> PathBuf {
-        path(&self.folder, worker)
+        path(&self.directory, worker)
     }
 
-    /// Waits until the first worker has said what it trains.
-    pub(super) async fn joined(&mut self) -> Joined {
-        let Some(joined) = self.joined.recv().await else { return std::future::pending().await };
-        // Should that worker be restarted, nobody needs to hear it again.
-        self.joined.close();
-        joined
+    /// Waits until the first worker has declared its model.
+    pub(super) async fn declared(&mut self) -> Declared {
+        let Some(declared) = self.declared.recv().await else { return std::future::pending().await };
+        // If that worker restarts, its declaration is not needed again.
+        self.declared.close();
+        declared
     }
 
     /// Lets a worker join the run.
-    pub(super) fn admit(&self, worker: WorkerId, place: Place) {
-        self.places.send_modify(|places| drop(places.insert(worker, place)));
+    pub(super) fn admit(&self, worker: WorkerId, admission: Admission) {
+        self.admissions.send_modify(|admissions| drop(admissions.insert(worker, admission)));
     }
 }
 
-fn path(folder: &Path, worker: WorkerId) -> PathBuf {
-    folder.join(worker.0.to_string())
+pub(super) fn bind(path: &Path) -> Outcome<UnixListener> {
+    UnixListener::bind(path).or_fail(Exit::System, format!("could not create the socket {}", path.display()))
 }
 
-/// Talks to one process, until it has the servers' address.
-async fn attend(
+fn path(directory: &Path, worker: WorkerId) -> PathBuf {
+    directory.join(worker.0.to_string())
+}
+
+/// Serves one process until it exits.
+async fn serve(
     stream: UnixStream,
     hello: &Hello,
-    places: &watch::Sender<Places>,
-    tell: &mpsc::Sender<Joined>,
+    admissions: &Admissions,
+    declarations: Option<&mpsc::Sender<Declared>>,
 ) -> io::Result<()> {
     let (reader, mut writer) = stream.into_split();
-    let mut reader = BufReader::new(reader);
-    let joined = introduce(&mut reader, &mut writer, hello).await?;
-    let rank = WorkerId(hello.rank);
-    if rank == WorkerId(0) {
-        let _ = tell.try_send(joined);
+    let (mut reader, worker) = (BufReader::new(reader), WorkerId(hello.rank));
+    let declared = handshake(&mut reader, &mut writer, hello).await?;
+    // After admission, the parameters would only occupy memory.
+    match declarations.filter(|_| !admissions.borrow().contains_key(&worker)) {
+        Some(sender) => drop(sender.try_send(declared)),
+        None => drop(declared),
     }
-    let mut changes = places.subscribe();
-    let place = changes.wait_for(|places| places.contains_key(&rank)).await;
-    let place = place.map_err(io::Error::other)?[&rank].clone();
-    write(&mut writer, &Answer::Admitted(place)).await?;
-    // The script keeps it open for as long as it runs.
+    let mut changes = admissions.subscribe();
+    let admission = changes.wait_for(|admissions| admissions.contains_key(&worker)).await;
+    let admission = admission.map_err(io::Error::other)?[&worker].clone();
+    write_line(&mut writer, &Answer::Admitted(admission)).await?;
+    // The socket stays open, so that the script notices if the launcher dies.
     reader.read_to_end(&mut Vec::new()).await.map(drop)
 }
 
-/// Tells a process who it is, and hears what it trains.
-pub(super) async fn introduce(
+/// Greets a process, and reads its declaration.
+pub(super) async fn handshake(
     reader: &mut (impl AsyncBufRead + Unpin),
-    writer: &mut (impl AsyncWriteExt + Unpin),
+    writer: &mut (impl AsyncWrite + Unpin),
     hello: &Hello,
-) -> io::Result<Joined> {
-    write(writer, hello).await?;
-    let mut line = Vec::new();
-    (&mut *reader).take(TEXT_BYTES_MAX as u64).read_until(b'\n', &mut line).await?;
-    let joining: Joining = serde_json::from_slice(&line)?;
-    let Some(count) = joining.values() else {
-        let sentence = format!("a model has at most {VALUES_MAX} values");
-        write(writer, &Answer::Refused(sentence.clone())).await?;
-        return Err(io::Error::other(sentence));
+) -> io::Result<Declared> {
+    write_line(writer, hello).await?;
+    let spec: ModelSpec = read_line(reader).await?;
+    let Some(count) = spec.parameter_count() else {
+        let message = format!("a model may have at most {VALUES_MAX} parameters");
+        write_line(writer, &Answer::Refused(message.clone())).await?;
+        return Err(io::Error::other(message));
     };
-    let mut values = vec![0.0_f32; usize::try_from(count).map_err(io::Error::other)?];
-    reader.read_exact(bytemuck::cast_slice_mut(&mut values)).await?;
-    Ok(Joined { joining, values })
+    let mut parameters = vec![0.0_f32; usize::try_from(count).map_err(io::Error::other)?];
+    reader.read_exact(bytemuck::cast_slice_mut(&mut parameters)).await?;
+    Ok(Declared { spec, parameters })
 }
 
-pub(super) async fn write(
-    writer: &mut (impl AsyncWriteExt + Unpin),
+pub(super) async fn read_line<T: serde::de::DeserializeOwned>(
+    reader: &mut (impl AsyncBufRead + Unpin),
+) -> io::Result<T> {
+    let mut line = Vec::new();
+    reader.take(TEXT_BYTES_MAX as u64).read_until(b'\n', &mut line).await?;
+    Ok(serde_json::from_slice(&line)?)
+}
+
+pub(super) async fn write_line(
+    writer: &mut (impl AsyncWrite + Unpin),
     message: &impl Serialize,
 ) -> io::Result<()> {
     let mut line = serde_json::to_vec(message)?;

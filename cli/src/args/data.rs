@@ -1,0 +1,90 @@
+//! Declares the flags that choose a model and its data.
+
+use std::path::PathBuf;
+
+use clap::{Args, ValueEnum};
+use windlass_common::layout::Variable;
+
+use super::values;
+
+/// The built-in model and its data.
+#[derive(Args, Clone, Debug)]
+#[command(next_help_heading = "Model and data")]
+pub(crate) struct DataFlags {
+    /// softmax, 2nn, cnn or mlp:SIZES
+    ///
+    /// softmax is 784-10, 2nn is 784-200-200-10, and cnn has two convolutions. For other data, list the layer
+    /// sizes from input features to classes, such as mlp:13-32-3.
+    #[arg(long, value_name = "NAME", default_value = "2nn")]
+    pub(crate) model: String,
+    /// CSV file or data directory [default: MNIST]
+    ///
+    /// A directory holds train.csv and test.csv, or four IDX files that may be gzipped. Without this flag, the
+    /// path comes from --plan, then from WINDLASS_DATA. Otherwise the built-in copy of MNIST is used.
+    #[arg(long = "data", id = "data", value_name = "PATH")]
+    pub(crate) path: Option<PathBuf>,
+    /// CSV column that holds the labels
+    #[arg(long, value_name = "NAME", default_value = windlass_worker::data::LABEL_COLUMN)]
+    pub(crate) label_column: String,
+    /// CSV column to ignore, such as an ID; can be repeated
+    #[arg(long, value_name = "NAME")]
+    pub(crate) drop_column: Vec<String>,
+    /// How to scale CSV features [default: auto; none for a custom model]
+    #[arg(long, value_enum, value_name = "METHOD")]
+    pub(crate) scale: Option<ScaleFlag>,
+    /// How to handle missing values in a CSV file
+    #[arg(long, value_enum, value_name = "POLICY", default_value_t = MissingFlag::Error)]
+    pub(crate) missing: MissingFlag,
+    /// Decimal separator, for CSV files with ambiguous numbers such as 1,500
+    #[arg(long, value_enum, value_name = "SEPARATOR")]
+    pub(crate) decimal: Option<DecimalFlag>,
+    /// All class names, if the local data lacks some [default: the training labels, sorted]
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    pub(crate) classes: Vec<String>,
+    /// Hold out this many training examples and evaluate on them instead of the test set
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub(crate) validation: u64,
+}
+
+/// The model of a custom worker program.
+#[derive(Args, Clone, Debug)]
+#[command(next_help_heading = "Custom worker")]
+pub(crate) struct CustomModelFlags {
+    /// A parameter tensor of a custom model, such as weight:8x1; repeat it for each tensor, in order
+    ///
+    /// INIT is zeros (the default), he-normal or he-normal=FAN_IN. The default fan-in is the product of all
+    /// dimensions but the last. Requires --worker-program. A custom model is not evaluated.
+    #[arg(long = "variable", value_name = "NAME:SHAPE[:INIT]", value_parser = values::variable,
+          requires = "examples", conflicts_with = "model")]
+    pub(crate) variables: Vec<Variable>,
+    /// Training examples per epoch of a custom model
+    #[arg(long, value_name = "N", requires = "variables")]
+    pub(crate) examples: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ScaleFlag {
+    /// Use pixels for image data, and standard otherwise
+    Auto,
+    /// Give each column mean 0 and standard deviation 1
+    Standard,
+    /// Divide by 255
+    Pixels,
+    /// Leave the features unchanged
+    None,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum MissingFlag {
+    /// Reject the file
+    #[value(alias = "refuse")]
+    Error,
+    /// Use the column's mean over the training data
+    Mean,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum DecimalFlag {
+    Point,
+    Comma,
+}

@@ -1,0 +1,44 @@
+//! Records which flags were typed on the command line, as opposed to left at their defaults.
+
+use std::collections::BTreeMap;
+
+use clap::ArgMatches;
+use clap::parser::ValueSource;
+use serde::Serialize;
+
+/// The flags on the command line with their values as typed. Aliases appear under the flag's current name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub(crate) struct Given(BTreeMap<String, Vec<String>>);
+
+impl Given {
+    /// Collects the flags of the innermost subcommand.
+    pub(super) fn new(command: &clap::Command, matches: &ArgMatches) -> Self {
+        if let Some((name, matches)) = matches.subcommand() {
+            return Self::new(command.find_subcommand(name).expect("clap has matched it"), matches);
+        }
+        let typed = command.get_arguments().filter_map(|flag| {
+            let id = flag.get_id().as_str();
+            let is_typed = matches.try_contains_id(id).is_ok()
+                && matches.value_source(id) == Some(ValueSource::CommandLine);
+            let values = is_typed.then(|| matches.get_raw(id))??;
+            let values = values.map(|value| value.to_string_lossy().into_owned()).collect();
+            Some((flag.get_long()?.to_owned(), values))
+        });
+        Self(typed.collect())
+    }
+
+    /// Whether the flag was typed. `flag` has no leading dashes.
+    pub(crate) fn has(&self, flag: &str) -> bool {
+        self.0.contains_key(flag)
+    }
+
+    /// The first value that was typed for the flag.
+    pub(crate) fn value(&self, flag: &str) -> Option<&str> {
+        self.0.get(flag)?.first().map(String::as_str)
+    }
+
+    /// A copy with only the flags for which `keep` is true.
+    pub(crate) fn filter(&self, keep: impl Fn(&str) -> bool) -> Self {
+        Self(self.0.clone().into_iter().filter(|(flag, _)| keep(flag)).collect())
+    }
+}

@@ -1,0 +1,165 @@
+//! Adapts the shared flags to each command, and adds examples and tips to the help.
+
+use clap::builder::StyledStr;
+use clap::error::{ContextKind, ContextValue};
+use clap::{Arg, Command};
+use windlass_common::exit;
+
+/// The flags that `-h` shows for a command with the training flags. `--help` shows all of them.
+const SHORT_HELP: [(&str, &str); 6] = [
+    (
+        "train",
+        "model data mode workers servers epochs batch-size lr optimizer clients partition rounds resume run-dir target dashboard",
+    ),
+    ("join", "host coordinator identity model data mode workers servers epochs batch-size lr"),
+    (
+        "compare",
+        "modes target seeds out model data workers epochs batch-size lr clients partition step-time slow-workers link-rate",
+    ),
+    ("flower", "run-config clients fraction mode workers resume run-dir dashboard"),
+    ("plan", "out table model data mode workers servers epochs batch-size lr"),
+    ("machine", "model mode workers batch-size push-codec pull-codec plan"),
+];
+
+/// The examples that end the help of each command.
+const EXAMPLES: [(&str, &str); 14] = [
+    (
+        "train",
+        "windlass train --model cnn --epochs 2
+         windlass train --data wine.csv --model mlp:13-32-3 --epochs 50
+         windlass train --mode fedavg --clients 100 --partition shards:2
+         windlass train --mode async --workers 4 -- python train.py
+         windlass train --resume runs/2nn-sync-1 --epochs 16",
+    ),
+    (
+        "join",
+        "srun windlass join runs/digits --model cnn
+         srun windlass join runs/mine -- python train.py
+         mpirun --bind-to none windlass join runs/digits --mode async
+         WINDLASS_RANK=0 windlass join runs/digits --workers 2  # and 1 on the other node",
+    ),
+    (
+        "compare",
+        "windlass compare --modes sync,async,fedavg --epochs 2 --target 0.95
+         windlass compare --modes sync,ssp:8,async --step-time exp:20ms --epochs 0.2
+         windlass compare --lr auto --seeds 3 --partition shards:2
+         windlass compare --modes sync,async --workers 4 -- python train.py",
+    ),
+    (
+        "flower",
+        "windlass flower my-app
+         windlass flower my-app --clients 20 --run-config num-server-rounds=5",
+    ),
+    (
+        "reproduce",
+        "windlass reproduce mcmahan --table 1 --cell C=0.1,B=10,partition=iid
+         windlass reproduce mcmahan --table 1 --cell B=10 --seeds 3",
+    ),
+    (
+        "plan",
+        "windlass plan --model cnn --servers 4 --out plan.toml
+         windlass plan --table -- python train.py",
+    ),
+    ("eval", "windlass eval runs/2nn-sync-1 --by-class"),
+    (
+        "identities",
+        "windlass identities --out ids --servers 1 --workers 1
+         windlass plan --servers 1 --workers 1 --out plan.toml
+         windlass-ps --identity ids/server-0.pem --plan plan.toml &
+         windlass-worker --identity ids/worker-0.pem --coordinator 127.0.0.1:7171",
+    ),
+    (
+        "checkpoint",
+        "windlass checkpoint now runs/2nn-sync-1
+         windlass checkpoint list runs/2nn-sync-1
+         windlass checkpoint export runs/2nn-sync-1 --to model.safetensors",
+    ),
+    (
+        "drain",
+        "windlass drain 1 runs/2nn-sync-1
+         windlass drain 2 host0:7171 --identity ids/observer.pem",
+    ),
+    (
+        "top",
+        "windlass top runs/2nn-sync-1
+         windlass top host0:7171 --identity ids/observer.pem --once --json",
+    ),
+    (
+        "dashboard",
+        "windlass dashboard
+         windlass dashboard runs/2nn-sync-1 --trace steps.json
+         WINDLASS_TOKEN=secret windlass dashboard --listen 0.0.0.0:7272",
+    ),
+    (
+        "machine",
+        "windlass bench machine --model 2nn --mode async --workers 2
+         windlass bench machine --plan runs/2nn-async-1/plan.toml",
+    ),
+    (
+        "completions",
+        "source <(windlass completions bash)
+         windlass completions fish > ~/.config/fish/completions/windlass.fish",
+    ),
+];
+
+/// Flags of other training tools, and what to use instead.
+const TIPS: [(&[&str], &str); 5] = [
+    (&["--epoch", "--num-epochs", "--max-epochs"], "use '--epochs'"),
+    (&["--bs"], "use '--batch-size'"),
+    (&["--nproc-per-node"], "use '--workers'"),
+    (&["--momentum"], "set the momentum on the optimizer: '--optimizer momentum:mu=0.9'"),
+    (&["--output", "--output-dir", "--out-dir"], "use '--run-dir'"),
+];
+
+/// Completes the help of a command and of all its subcommands.
+pub(super) fn customize(command: Command) -> Command {
+    let name = command.get_name().to_owned();
+    let entry =
+        |table: &[(&str, &'static str)]| table.iter().find(|(of, _)| *of == name).map(|(_, text)| *text);
+    let mut command = command.mut_subcommands(customize).mut_args(|flag| adapt(&name, flag));
+    if let Some(shown) = entry(&SHORT_HELP) {
+        command = command.mut_args(|flag| {
+            let is_hidden = flag.get_long().is_some_and(|long| !shown.split(' ').any(|shown| shown == long));
+            flag.hide_short_help(is_hidden)
+        });
+    }
+    let Some(examples) = entry(&EXAMPLES) else { return command.after_long_help(exit::HELP) };
+    let examples =
+        examples.lines().fold("Examples:".to_owned(), |text, line| format!("{text}\n  {}", line.trim()));
+    let more = if entry(&SHORT_HELP).is_some() { "Use --help to see all options.\n\n" } else { "" };
+    command.after_help(format!("{more}{examples}")).after_long_help(format!("{}\n\n{examples}", exit::HELP))
+}
+
+/// Gives a shared flag the default or the description that it has in this command.
+fn adapt(command: &str, flag: Arg) -> Arg {
+    let described = |flag: Arg, help: &'static str| flag.help(help).long_help(help).hide_default_value(true);
+    match (command, flag.get_id().as_str()) {
+        // Nodes take longer to start, and to come back, than local processes.
+        ("join", "join_timeout" | "connect_timeout") => flag.default_value("10min"),
+        ("join", "rejoin_timeout") => flag.default_value("5min"),
+        ("join", "workers") => described(flag, "Number of ranks [default: from srun or mpirun]"),
+        ("join", "servers") => described(flag, "Number of ranks that also host a server [default: up to 2]"),
+        ("join", "resume" | "run_dir" | "name") => flag.hide(true),
+        ("flower", "mode") => flag.default_value("fedavg"),
+        ("flower", "clients") => described(flag, "Number of clients (supernodes) [default: 10]"),
+        ("flower", "command") => flag.hide(true),
+        ("compare", "lr") => described(flag, "Learning rate of every mode, or auto [default: 0.1]"),
+        ("compare", "clients") => described(flag, "Number of clients [default: 100 with a federated mode]"),
+        ("compare", "mode" | "staleness" | "backup" | "buffer" | "variables" | "examples") => flag.hide(true),
+        _ => flag,
+    }
+}
+
+/// Replaces clap's guess for an unknown flag if another tool uses that name.
+pub(super) fn with_tip(mut error: clap::Error) -> clap::Error {
+    let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidArg) else { return error };
+    let Some((_, tip)) = TIPS.iter().find(|(names, _)| names.contains(&typed.as_str())) else {
+        // Otherwise clap suggests passing the misspelled flag to a script.
+        error.remove(ContextKind::Suggested);
+        return error;
+    };
+    error.remove(ContextKind::SuggestedArg);
+    error.remove(ContextKind::Usage);
+    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![StyledStr::from(*tip)]));
+    error
+}

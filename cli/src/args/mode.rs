@@ -1,0 +1,99 @@
+//! Names the training modes, alone (`--mode ssp`) or with their parameter (`--modes ssp:4`).
+
+use std::fmt;
+use std::str::FromStr;
+
+use clap::ValueEnum;
+use windlass_common::plan::{Mode, Stale};
+
+/// A training mode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ModeName {
+    Sync,
+    Async,
+    Ssp,
+    Softsync,
+    Batchsync,
+    Fedavg,
+    Fedbuff,
+    Fedasync,
+    Diloco,
+}
+
+impl ModeName {
+    /// The name of a plan's mode.
+    pub(crate) fn of(mode: &Mode) -> Self {
+        match mode {
+            Mode::Sync { .. } => Self::Sync,
+            Mode::Async { .. } => Self::Async,
+            Mode::Ssp { .. } => Self::Ssp,
+            Mode::Softsync { stale: Stale::Kept, .. } => Self::Softsync,
+            Mode::Softsync { stale: Stale::Late, .. } => Self::Batchsync,
+            Mode::Fedavg(_) => Self::Fedavg,
+            Mode::Fedbuff { .. } => Self::Fedbuff,
+            Mode::Fedasync { .. } => Self::Fedasync,
+        }
+    }
+
+    /// Whether clients take local steps and push the change in their parameters.
+    pub(crate) fn is_federated(self) -> bool {
+        matches!(self, Self::Fedavg | Self::Fedbuff | Self::Fedasync)
+    }
+}
+
+impl fmt::Display for ModeName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.to_possible_value().expect("no mode is skipped").get_name())
+    }
+}
+
+/// A mode with its optional parameter, such as `ssp:4`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ModeSpec {
+    pub(crate) name: ModeName,
+    /// Backup workers, staleness bound, buffer size or local steps, depending on the mode.
+    pub(crate) parameter: Option<u32>,
+}
+
+impl FromStr for ModeSpec {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (name, parameter) = text.split_once(':').map_or((text, None), |(name, rest)| (name, Some(rest)));
+        let name = ModeName::from_str(name, false).map_err(|_| {
+            let names: Vec<String> = ModeName::value_variants().iter().map(ToString::to_string).collect();
+            format!("unknown mode `{name}`; hint: choose from {}", names.join(", "))
+        })?;
+        if parameter.is_some() && matches!(name, ModeName::Async | ModeName::Fedavg | ModeName::Fedasync) {
+            return Err(format!("{name} takes no parameter; hint: use `{name}`"));
+        }
+        let parse = |number: &str| {
+            number
+                .parse()
+                .map_err(|_| format!("`{number}` is not an integer; hint: for example, use `{name}:4`"))
+        };
+        Ok(Self { name, parameter: parameter.map(parse).transpose()? })
+    }
+}
+
+impl fmt::Display for ModeSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.name.fmt(f)?;
+        self.parameter.iter().try_for_each(|parameter| write!(f, ":{parameter}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn modes_are_parsed_with_their_parameter() {
+        let parse = |text: &str| text.parse::<ModeSpec>();
+        assert_eq!(parse("ssp:4"), Ok(ModeSpec { name: ModeName::Ssp, parameter: Some(4) }));
+        assert_eq!(parse("fedbuff:8").unwrap().to_string(), "fedbuff:8");
+        assert!(parse("asynch").unwrap_err().contains("choose from sync, async"));
+        assert!(parse("ssp:x").unwrap_err().contains("not an integer"));
+        assert!(parse("async:2").unwrap_err().contains("takes no parameter"));
+    }
+}

@@ -1,0 +1,160 @@
+//! Declares the flags of the commands that plan or launch one run.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand, ValueEnum};
+use windlass_common::duration;
+use windlass_common::plan::{Checkpoints, Every};
+
+use super::training::TrainingFlags;
+use super::values;
+
+/// Everything that goes into a plan: the training flags, or the file of an earlier plan.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct SourceFlags {
+    #[command(flatten)]
+    pub(crate) training: TrainingFlags,
+    /// Program to start instead of windlass-worker
+    ///
+    /// It receives --identity FILE and --coordinator HOST:PORT.
+    #[arg(long, value_name = "FILE", help_heading = "Custom worker")]
+    pub(crate) worker_program: Option<PathBuf>,
+    /// How often to save a checkpoint: 30s, 10min, 500steps (rounds in fedavg) or never
+    #[arg(long, value_name = "INTERVAL", default_value_t = Every::Seconds(60), help_heading = "Checkpoints")]
+    pub(crate) checkpoint_every: Every,
+    /// Number of checkpoints to retain, or all
+    ///
+    /// With all, the model at each round or evaluation is also saved in the run's models/ directory.
+    #[arg(long, value_name = "N", default_value_t = Checkpoints::default().keep, value_parser = values::keep,
+          help_heading = "Checkpoints")]
+    pub(crate) keep: u32,
+    /// Take all training settings from this plan.toml instead of flags
+    #[arg(long, value_name = "FILE", help_heading = "Run")]
+    pub(crate) plan: Option<PathBuf>,
+    /// Name of the run [default: model, mode and a number, such as 2nn-sync-1]
+    #[arg(long, value_name = "NAME", help_heading = "Run")]
+    pub(crate) name: Option<String>,
+    /// Which push events to retain in events.jsonl
+    #[arg(long, value_name = "WHICH", value_enum, default_value_t = LogFlag::Newest, help_heading = "Run")]
+    pub(crate) log: LogFlag,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum LogFlag {
+    /// The latest 100 MB
+    Newest,
+    /// Every event, which is enough to replay the run
+    All,
+}
+
+/// `windlass train`
+#[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Run")]
+pub(crate) struct TrainFlags {
+    /// Resume from the latest valid checkpoint
+    ///
+    /// You can change the cluster size, the timeouts, the learning rate and its schedule, and --epochs or
+    /// --rounds, which also extends a finished run. Other training flags must be omitted or match the run.
+    /// A run without checkpoints starts over.
+    #[arg(long, value_name = "RUN")]
+    pub(crate) resume: Option<PathBuf>,
+    /// Start from the parameters in a safetensors file or a finished run [default: random]
+    ///
+    /// The data's columns and classes are matched to the model's by name.
+    #[arg(long, alias = "from", value_name = "MODEL")]
+    pub(crate) init_from: Option<PathBuf>,
+    /// Output directory [default: runs/NAME]
+    #[arg(long, value_name = "DIR")]
+    pub(crate) run_dir: Option<PathBuf>,
+    /// Stop at this test accuracy, such as 0.95
+    #[arg(long, value_name = "ACCURACY", value_parser = values::accuracy)]
+    pub(crate) target: Option<f64>,
+    /// How many times to restart each worker that dies, and each server if the run can recover
+    #[arg(long, value_name = "N", default_value_t = 2)]
+    pub(crate) restarts: u32,
+    /// How long each process tries to reach the coordinator
+    #[arg(long, alias = "connect-deadline", value_name = "TIME", default_value = "10s",
+          value_parser = duration::parse_timeout)]
+    pub(crate) connect_timeout: u64,
+    /// Serve a live dashboard while the run lasts
+    #[arg(long)]
+    pub(crate) dashboard: bool,
+    /// Print only the final summary
+    #[arg(long, short)]
+    pub(crate) quiet: bool,
+    /// Print each evaluation and the final summary as JSON lines (see docs/reference/formats.md)
+    #[arg(long)]
+    pub(crate) json: bool,
+    /// Directory or s3://BUCKET/PREFIX for checkpoints [default: RUN/checkpoints]
+    ///
+    /// gs:// and az:// work too. A resumed run uses its earlier location by default.
+    #[arg(long, value_name = "LOCATION", help_heading = "Checkpoints")]
+    pub(crate) checkpoints: Option<String>,
+    #[command(flatten)]
+    pub(crate) source: SourceFlags,
+}
+
+/// `windlass join`
+#[derive(Clone, Debug, Args)]
+pub(crate) struct JoinFlags {
+    /// Run directory, shared by all nodes
+    ///
+    /// It is created if necessary. If it holds an unfinished run, that run resumes.
+    #[arg(value_name = "RUN")]
+    pub(crate) run: PathBuf,
+    /// Name or address at which other nodes reach this one [default: its hostname]
+    #[arg(long, value_name = "HOST", help_heading = "Nodes", conflicts_with = "coordinator")]
+    pub(crate) host: Option<String>,
+    /// Address of rank 0, if the nodes share no directory
+    ///
+    /// Each node then has its own RUN directory, and its server listens on this port.
+    #[arg(long, value_name = "HOST:PORT", help_heading = "Nodes", requires = "identity")]
+    pub(crate) coordinator: Option<String>,
+    /// Identity file or directory, if the nodes share no directory
+    ///
+    /// Create identities with `windlass identities`. Pass the directory, or repeat the flag for each of this
+    /// node's files. Rank 0 also needs observer.pem.
+    #[arg(long, value_name = "PATH", help_heading = "Nodes", requires = "coordinator")]
+    pub(crate) identity: Vec<PathBuf>,
+    #[command(flatten)]
+    pub(crate) train: TrainFlags,
+}
+
+/// `windlass flower`
+#[derive(Clone, Debug, Args)]
+pub(crate) struct FlowerFlags {
+    /// Directory of the app, with its pyproject.toml
+    #[arg(value_name = "APP")]
+    pub(crate) app: PathBuf,
+    /// Overrides for the app's configuration, such as 'num-server-rounds=5 local-epochs=2'
+    #[arg(long, value_name = "SETTINGS", default_value = "", hide_default_value = true)]
+    pub(crate) run_config: String,
+    #[command(flatten)]
+    pub(crate) train: TrainFlags,
+}
+
+/// `windlass plan`
+#[derive(Clone, Debug, Args)]
+pub(crate) struct PlanFlags {
+    /// Write the plan to this new file instead of standard output
+    #[arg(long, value_name = "FILE")]
+    pub(crate) out: Option<PathBuf>,
+    /// Print the shard table to standard output instead of the plan
+    ///
+    /// Without this flag, the table goes to standard error.
+    #[arg(long)]
+    pub(crate) table: bool,
+    #[command(flatten)]
+    pub(crate) source: SourceFlags,
+}
+
+/// `windlass bench`
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum BenchCommand {
+    /// Measure this machine's peak training throughput
+    ///
+    /// Measures the CPU time of one push for the given settings: the gradient, its bytes over bare QUIC, the
+    /// codecs and the update. The result is cached, and later runs with the same settings report their
+    /// throughput as a fraction of this limit.
+    Machine(Box<SourceFlags>),
+}

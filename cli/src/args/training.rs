@@ -1,0 +1,228 @@
+//! Declares the flags that say what a run trains and how.
+
+use std::ffi::OsString;
+
+use clap::{Args, ValueEnum};
+use windlass_common::codec::Codec;
+use windlass_common::duration;
+use windlass_common::optimizer::Optimizer;
+use windlass_common::plan::{Every, LEASE_S, STALL_DEADLINE_S, StalenessScaling};
+use windlass_common::schedule::Shape;
+
+use super::data::{CustomModelFlags, DataFlags};
+use super::federated::{EmulationFlags, FederatedFlags};
+use super::mode::ModeName;
+use super::values::{self, LearningRate, OrInf};
+
+/// The flags that `train`, `join`, `plan` and `compare` have in common.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct TrainingFlags {
+    /// Training script to run in each worker, with its arguments
+    ///
+    /// For example: -- python train.py. The script defines the model, the data, the optimizer and the length
+    /// of training. Without a script, Windlass trains a built-in model.
+    #[arg(last = true, value_name = "COMMAND")]
+    pub(crate) command: Vec<OsString>,
+    #[command(flatten)]
+    pub(crate) data: DataFlags,
+    #[command(flatten)]
+    pub(crate) mode: ModeFlags,
+    #[command(flatten)]
+    pub(crate) cluster: ClusterFlags,
+    #[command(flatten)]
+    pub(crate) optimization: OptimizationFlags,
+    #[command(flatten)]
+    pub(crate) compression: CompressionFlags,
+    #[command(flatten)]
+    pub(crate) federated: FederatedFlags,
+    #[command(flatten)]
+    pub(crate) emulation: EmulationFlags,
+    #[command(flatten)]
+    pub(crate) custom: CustomModelFlags,
+}
+
+/// How the servers combine pushes.
+#[derive(Args, Clone, Debug)]
+#[command(next_help_heading = "Distribution")]
+pub(crate) struct ModeFlags {
+    /// sync, async, ssp, fedavg, diloco, ...
+    ///
+    /// sync       Average one gradient per worker in each step.
+    /// async      Apply each gradient as it arrives.
+    /// ssp        Like async, but no worker gets more than --staleness steps ahead.
+    /// softsync   Average the next --buffer gradients, from any workers.
+    /// batchsync  Like softsync, but drop stale gradients.
+    /// fedavg     Average the clients' local updates in each round.
+    /// fedbuff    Average the next --buffer client updates.
+    /// fedasync   Mix each client's parameters into the model as they arrive.
+    /// diloco     For scripts on slow links. A preset of sync with --sync-every 100,
+    ///            --membership elastic, --optimizer nesterov, --lr 0.7 and int8 codecs.
+    #[arg(long = "mode", id = "mode", value_name = "MODE", value_enum, default_value_t = ModeName::Sync,
+          hide_possible_values = true, verbatim_doc_comment)]
+    pub(crate) name: ModeName,
+    /// Steps that a worker may be ahead of the slowest in ssp, or inf [default: 4]
+    #[arg(long, value_name = "STEPS")]
+    pub(crate) staleness: Option<OrInf<u64>>,
+    /// Number of slowest workers whose gradients sync drops in each step [default: 0]
+    #[arg(long, value_name = "N")]
+    pub(crate) backup: Option<u32>,
+    /// Pushes per step in fedbuff, softsync and batchsync [default: --workers]
+    #[arg(long, value_name = "N")]
+    pub(crate) buffer: Option<u32>,
+    /// How to scale down stale pushes [default: polynomial in fedbuff and fedasync, otherwise none]
+    ///
+    /// For a push with staleness t, inverse divides the learning rate by max(1, t). polynomial:E multiplies it
+    /// by (1 + t)^-E, where E defaults to 0.5. hinge:A:B divides it by A (t - B) + 1 once t exceeds B.
+    #[arg(long, alias = "staleness-rate", value_name = "RULE")]
+    pub(crate) staleness_scaling: Option<StalenessScaling>,
+    /// Strength of delay compensation (DC-ASGD) in async and ssp [default: none]
+    ///
+    /// Adds LAMBDA g g (w - v) to a gradient g that was computed at parameters v and is applied at parameters w.
+    /// Each shard then stores one version of its parameters per worker.
+    #[arg(long, value_name = "LAMBDA", allow_negative_numbers = true)]
+    pub(crate) compensate: Option<f32>,
+    /// Pushes that a worker may have in flight, 1 or 2 [default: 1]
+    ///
+    /// With 2, a worker keeps computing while its last push is answered. Requires async, ssp with a staleness
+    /// of at least 1, or --sync-every.
+    #[arg(long, value_name = "N")]
+    pub(crate) in_flight: Option<u32>,
+    /// Local steps, or time such as 60s, between synchronizations of a script [default: every step]
+    ///
+    /// Workers push the change in their parameters, and the servers apply it with --optimizer and --lr as the
+    /// outer optimizer.
+    #[arg(long, alias = "every", value_name = "STEPS|TIME", value_parser = values::sync_interval)]
+    pub(crate) sync_every: Option<Every>,
+}
+
+/// The processes of a run.
+#[derive(Args, Clone, Debug)]
+#[command(next_help_heading = "Distribution")]
+pub(crate) struct ClusterFlags {
+    /// Number of worker processes
+    #[arg(long, value_name = "N", default_value_t = 3)]
+    pub(crate) workers: u32,
+    /// Number of parameter servers [default: 2]
+    ///
+    /// A model that is too small to split gets one server by default.
+    #[arg(long, value_name = "N")]
+    pub(crate) servers: Option<u32>,
+    /// Shards per server, each with its own thread
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    pub(crate) shards_per_server: u32,
+    /// Standby copies of each shard on another server, for failover without losing steps: 0 or 1
+    #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=1))]
+    pub(crate) replicas: u32,
+    /// Threads per worker for computing a gradient
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    pub(crate) compute_threads: u32,
+    /// Whether workers may join and leave during the run
+    #[arg(long, value_name = "POLICY", value_enum, default_value_t = MembershipFlag::Fixed)]
+    pub(crate) membership: MembershipFlag,
+    /// Maximum number of workers with elastic membership [default: --workers]
+    #[arg(long, value_name = "N")]
+    pub(crate) workers_max: Option<u32>,
+    /// How long to wait for all servers and workers at the start
+    #[arg(long, alias = "join-deadline", value_name = "TIME", default_value = "60s",
+          value_parser = duration::parse_timeout)]
+    pub(crate) join_timeout: u64,
+    /// How long to wait for a lost worker to return
+    ///
+    /// With elastic membership, how long to wait for any worker once none is left.
+    #[arg(long, alias = "rejoin-deadline", value_name = "TIME", default_value = "30s",
+          value_parser = duration::parse_timeout)]
+    pub(crate) rejoin_timeout: u64,
+    /// Time without a heartbeat after which a worker counts as unresponsive
+    ///
+    /// With elastic membership, the run then continues without it.
+    #[arg(long, value_name = "TIME", default_value_t = LEASE_S, value_parser = duration::parse_timeout)]
+    pub(crate) lease: u64,
+    /// How long a worker may block the others without completing a step
+    #[arg(long, alias = "stall-deadline", value_name = "TIME", default_value_t = STALL_DEADLINE_S,
+          value_parser = duration::parse_timeout)]
+    pub(crate) stall_timeout: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum MembershipFlag {
+    /// The set of workers never changes; a worker that dies is restarted
+    Fixed,
+    /// Workers join and leave at any time; training continues with those present
+    Elastic,
+}
+
+/// The length of training, and the optimizer on the servers.
+#[derive(Args, Clone, Debug)]
+#[command(next_help_heading = "Training")]
+pub(crate) struct OptimizationFlags {
+    /// Number of epochs; may be fractional [default: 8]
+    ///
+    /// An epoch is as many examples as the training set has, counted over all workers.
+    #[arg(long, alias = "passes", allow_negative_numbers = true, value_name = "N")]
+    pub(crate) epochs: Option<f64>,
+    /// Batch size per worker [default: 64; federated: 10]
+    ///
+    /// In federated modes, inf uses all of a client's examples in each step.
+    #[arg(long, alias = "batch", value_name = "N")]
+    pub(crate) batch_size: Option<OrInf<u32>>,
+    /// Learning rate [default: by optimizer and mode]
+    ///
+    /// This is the peak learning rate on the servers. The default is 0.1 for sgd and 0.01 for momentum and
+    /// nesterov, times the number of gradients averaged per step (at most 4). It is 0.01 for adagrad, 0.001 for
+    /// rmsprop, adam and adamw, and 0.03 for fedadagrad, fedadam and fedyogi.
+    ///
+    /// In federated modes, --local-lr sets the clients' learning rate. The server's default is 1 in fedavg and
+    /// fedbuff. In fedasync it is the mixing weight, with a default of 0.6.
+    #[arg(long, aliases = ["rate", "learning-rate"], allow_negative_numbers = true, value_name = "LR")]
+    pub(crate) lr: Option<LearningRate>,
+    /// sgd, momentum, adam, adamw, ...
+    ///
+    /// Also nesterov, adagrad, rmsprop, fedadagrad, fedadam, fedyogi and delayed. Hyperparameters follow a
+    /// colon: adam:beta1=0.9,epsilon=1e-8.
+    #[arg(long, value_name = "NAME", default_value = "sgd")]
+    pub(crate) optimizer: Optimizer,
+    /// Weight decay [default: 0; adamw: 0.01]
+    ///
+    /// adamw decouples it from the gradient. fedadagrad, fedadam and fedyogi do not support it.
+    #[arg(long, allow_negative_numbers = true, value_name = "DECAY")]
+    pub(crate) weight_decay: Option<f64>,
+    /// Learning rate schedule after warmup [default: cosine; federated: constant]
+    ///
+    /// One of constant, cosine (to 1% of the peak), cosine:FRACTION, step (a tenth at 50% and 75% of the run)
+    /// or step:AT,AT:FACTOR.
+    #[arg(long, value_name = "SHAPE")]
+    pub(crate) schedule: Option<Shape>,
+    /// Fraction of the run over which the learning rate rises to its peak [default: 0.03; federated: 0]
+    #[arg(long, alias = "warm-up", allow_negative_numbers = true, value_name = "FRACTION")]
+    pub(crate) warmup: Option<f64>,
+    /// Random seed
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    pub(crate) seed: u64,
+    /// Examples between evaluations, or rounds in fedavg [default: one epoch; one round]
+    ///
+    /// If the run is shorter than this, only the final model is evaluated.
+    #[arg(long, value_name = "N")]
+    pub(crate) evaluate_every: Option<u64>,
+}
+
+/// How gradients and parameters are sent.
+#[derive(Args, Clone, Debug)]
+#[command(next_help_heading = "Communication")]
+pub(crate) struct CompressionFlags {
+    /// Compression of the gradients or updates that workers push
+    ///
+    /// One of f32, bf16, f16, int8, int8-stochastic, int4, sign, topk:FRACTION (such as topk:1%) or factors.
+    /// int8, int4, sign and topk use error feedback. factors is lossless: it sends the two matrices whose
+    /// product is the gradient, which reveals the training examples to the servers.
+    #[arg(long, value_name = "CODEC", default_value_t = Codec::F32)]
+    pub(crate) push_codec: Codec,
+    /// Compression of the parameters that workers pull
+    ///
+    /// One of f32, bf16, f16, int8, int4 or topk:FRACTION (at least 1.5625%). int4 and topk send the change
+    /// since the last pull. Servers always store and evaluate f32.
+    #[arg(long, value_name = "CODEC", default_value_t = Codec::F32)]
+    pub(crate) pull_codec: Codec,
+    /// Do not overlap communication with computation layer by layer; the result is the same
+    #[arg(long)]
+    pub(crate) no_overlap: bool,
+}

@@ -1,0 +1,14 @@
+//! Prints a shell completion script.
+
+use clap_complete::Shell;
+
+use crate::error::Outcome;
+use crate::{args, ui};
+
+/// Runs `windlass completions`.
+pub(super) fn run(shell: Shell) -> Outcome<()> {
+    // The generator panics on a closed pipe, so it writes to memory.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut args::command(), "windlass", &mut script);
+    ui::print(&String::from_utf8_lossy(&script))
+}

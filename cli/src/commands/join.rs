@@ -1,0 +1,89 @@
+//! Takes part in a run on several nodes: rank 0 launches or resumes it, and the other ranks follow.
+
+use std::path::Path;
+use std::time::SystemTime;
+
+use windlass_common::plan::Goal;
+
+use super::train;
+use crate::args::{Given, JoinFlags};
+use crate::config::RunConfig;
+use crate::error::{Failure, Outcome};
+use crate::evaluation::dataset::is_built_in;
+use crate::launcher::rendezvous::{Node, Rank, Rendezvous, shared};
+use crate::launcher::signals::Interrupts;
+use crate::launcher::{self, LaunchOptions, Start, identities};
+use crate::run_dir::{MODEL_FILE, PLAN_FILE, read_plan};
+use crate::ui::{print, shell};
+
+/// Runs `windlass join`.
+pub(super) async fn run(flags: &JoinFlags, given: Given, started: SystemTime) -> Outcome<()> {
+    if let Some(flag) = ["resume", "run-dir", "name"].into_iter().find(|flag| given.has(flag)) {
+        return Err(Failure::usage(format!("`join` does not take `--{flag}`"))
+            .with_hint("RUN names the run, and repeating the command resumes it"));
+    }
+    let mut interrupts = Interrupts::listen()?;
+    let config = RunConfig::new(&flags.train.source, given)?.with_init_from(flags.train.init_from.clone());
+    let rank = Rank::find(
+        |name| std::env::var(name).ok(),
+        config.specified_workers(),
+        config.specified_workers_max(),
+    )?;
+    let config = config.with_ranks(rank.size)?;
+    let rendezvous = Rendezvous::new(flags.coordinator.as_deref(), &flags.identity, flags.host.as_deref())?;
+    let (node, run) = (Node { rendezvous, rank }, flags.run.as_path());
+    if run.join(MODEL_FILE).exists() {
+        return report_complete(&config, run, &node);
+    }
+    let options =
+        LaunchOptions { node: Some(node.clone()), ..LaunchOptions::from_flags(&flags.train, started) };
+    check_target(&config, run, &node, &options)?;
+    if node.rank.rank > 0 {
+        return launcher::follow(&config, run, &node, &options, &mut interrupts).await;
+    }
+
+    shared::clear(run);
+    let start = match run.join(PLAN_FILE).exists() {
+        true => Start::Resume(run.to_owned()),
+        false => Start::New { name: None, directory: Some(run.to_owned()) },
+    };
+    let Err(failure) = train::launch(&config, start, options, flags.train.dashboard, &mut interrupts).await
+    else {
+        identities::unshare(run);
+        return Ok(());
+    };
+    let failure = shared::mark_if_permanent(failure, run);
+    if node.shares_directory() {
+        shared::record_failure(run, node.rank.launch_id.as_deref(), &failure);
+    }
+    Err(failure)
+}
+
+/// A scheduler may repeat the command of a run that has finished, which is not an error.
+fn report_complete(config: &RunConfig, directory: &Path, node: &Node) -> Outcome<()> {
+    let (plan, run) = (read_plan(&directory.join(PLAN_FILE))?, shell::path(directory));
+    if config.resumed_draft(&plan)?.goal() != plan.goal() {
+        return Err(Failure::usage(format!(
+            "the run in {run} is complete, and `join` cannot change its length"
+        ))
+        .with_hint(format!("continue in a new run directory with `--init-from {run}`")));
+    }
+    match (node.rank.rank, is_built_in(&plan.model.name)) {
+        (0, true) => print(&format!("{run} is complete\nEvaluate: windlass eval {run}\n")),
+        (0, false) => print(&format!("{run} is complete\n")),
+        _ => Ok(()),
+    }
+}
+
+/// Without rounds, a run stops at its target by way of a checkpoint, and tells the other ranks through a file.
+fn check_target(config: &RunConfig, run: &Path, node: &Node, options: &LaunchOptions) -> Outcome<()> {
+    if options.target.is_none() || node.shares_directory() {
+        return Ok(());
+    }
+    let plan = read_plan(&run.join(PLAN_FILE)).or_else(|_| config.draft("run"))?;
+    match plan.goal() {
+        Goal::Rounds(_) => Ok(()),
+        Goal::Examples(_) => Err(Failure::usage("with `--coordinator`, `--target` requires `--mode fedavg`")
+            .with_hint("in other modes, the nodes need a shared run directory to stop early")),
+    }
+}

@@ -1,0 +1,121 @@
+//! Trains one model in the foreground, and prints the result.
+
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::time::SystemTime;
+
+use windlass_common::optimizer::{Momentum, Optimizer};
+use windlass_common::plan::Plan;
+use windlass_common::records::Summary;
+
+use crate::args::TrainFlags;
+use crate::config::RunConfig;
+use crate::dashboard;
+use crate::error::Outcome;
+use crate::evaluation::dataset::is_built_in;
+use crate::launcher::signals::Interrupts;
+use crate::launcher::{self, LaunchOptions, Start, limit};
+use crate::run_dir::{BEST_FILE, PLAN_FILE};
+use crate::ui::format::{counted, percent, time};
+use crate::ui::summary::{format_summary, overrun_warning};
+use crate::ui::{print, remark, shell};
+
+/// With fewer outer steps than this, Nesterov momentum of 0.9 oscillates more than it helps.
+const OUTER_STEPS_MIN: u64 = 100;
+
+/// Runs `windlass train` or `windlass flower`.
+pub(super) async fn run(config: RunConfig, flags: &TrainFlags, started: SystemTime) -> Outcome<()> {
+    let start = match &flags.resume {
+        Some(directory) => Start::Resume(directory.clone()),
+        None => Start::New { name: flags.source.name.clone(), directory: flags.run_dir.clone() },
+    };
+    let (config, options) =
+        (config.with_init_from(flags.init_from.clone()), LaunchOptions::from_flags(flags, started));
+    launch(&config, start, options, flags.dashboard, &mut Interrupts::listen()?).await
+}
+
+/// Prepares and executes a run, and prints its summary.
+pub(super) async fn launch(
+    config: &RunConfig,
+    start: Start,
+    options: LaunchOptions,
+    with_dashboard: bool,
+    interrupts: &mut Interrupts,
+) -> Outcome<()> {
+    let (started, is_json) = (options.started, options.json);
+    let run = launcher::prepare(config, start, options, interrupts).await?;
+    let (plan, directory) = (run.planned.plan.clone(), run.directory.clone());
+    if with_dashboard {
+        remark(&format!(
+            "dashboard: {}",
+            dashboard::begin(&directory, (Ipv4Addr::LOCALHOST, 0).into(), None).await?
+        ));
+    }
+    let summary = run.execute(interrupts).await?;
+    for warning in overrun_warning(&summary).into_iter().chain(momentum_warning(&plan, &summary)) {
+        remark(&format!("warning: {warning}"));
+    }
+    if is_json {
+        return launcher::print_summary_line(&summary);
+    }
+    let name = if is_built_in(&plan.model.name) { &plan.model.name } else { &plan.name };
+    let (servers, workers) =
+        (counted(plan.cluster.servers, "server"), counted(plan.cluster.workers, "worker"));
+    let elapsed = time(started.elapsed().unwrap_or_default().as_secs_f64());
+    let (table, next_steps) = (format_summary(&summary), next_steps(config, &plan, &directory, &summary));
+    print(&format!(
+        "{name}, {}, {servers}, {workers}: finished in {elapsed}\n{table}\n{next_steps}",
+        plan.mode
+    ))
+}
+
+/// Where the results are, and the commands that are likely to be useful next.
+fn next_steps(config: &RunConfig, plan: &Plan, directory: &Path, summary: &Summary) -> String {
+    let (run, plan_file) = (shell::path(directory), shell::path(&directory.join(PLAN_FILE)));
+    let repeat = match config.workload.script() {
+        // A plan does not contain a script's initial parameters.
+        Some(_) => shell::own_command_line(),
+        None => {
+            let init_from =
+                config.init_from.as_deref().map(|model| format!(" --init-from {}", shell::path(model)));
+            format!(
+                "windlass train --plan {plan_file}{}{}",
+                init_from.unwrap_or_default(),
+                config.workload.arguments()
+            )
+        }
+    };
+    let lacks_limit = summary.launcher.limit.is_none() && limit::is_measurable(plan);
+    let lines = [
+        ("Run directory:", Some(run.clone())),
+        ("Best model:", best_model(directory, summary)),
+        ("Evaluate:", is_built_in(&plan.model.name).then(|| format!("windlass eval {run}"))),
+        ("Repeat:", Some(repeat)),
+        ("Peak throughput:", lacks_limit.then(|| format!("windlass bench machine --plan {plan_file}"))),
+    ];
+    lines.into_iter().filter_map(|(label, value)| Some(format!("{label:<17}{}\n", value?))).collect()
+}
+
+/// The best model with the metric that it was chosen by, if it is not the final model.
+fn best_model(directory: &Path, summary: &Summary) -> Option<String> {
+    let file = Some(directory.join(BEST_FILE)).filter(|file| file.exists())?;
+    let trained = summary.launcher.evaluations.iter().filter(|evaluation| evaluation.examples > 0);
+    let best = &trained.reduce(|best, next| if next.is_better_than(best) { next } else { best })?.metrics;
+    let accuracy = best.accuracy.map(|accuracy| format!("accuracy {}", percent(accuracy)));
+    Some(format!(
+        "{} ({})",
+        shell::path(&file),
+        accuracy.or(best.loss.map(|loss| format!("loss {loss:.4}")))?
+    ))
+}
+
+fn momentum_warning(plan: &Plan, summary: &Summary) -> Option<String> {
+    let has_high_momentum = matches!(plan.optimizer, Optimizer::Nesterov(Momentum { mu, .. }) if mu > 0.5);
+    (plan.training.interval.is_some() && has_high_momentum && summary.steps < OUTER_STEPS_MIN).then(|| {
+        format!(
+            "the workers synchronized only {} times; below {OUTER_STEPS_MIN}, they learn more with \
+             --optimizer nesterov:mu=0.5 or a smaller --sync-every",
+            summary.steps
+        )
+    })
+}

@@ -1,0 +1,234 @@
+//! Completes a plan with its model and data.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use windlass_common::exit::Exit;
+use windlass_common::plan::{Fedavg, Goal, KEEP_ALL, Mode, Model, OWN_MODEL, Partition, Plan, Scale, Schema};
+use windlass_worker::data::built_in::MNIST;
+use windlass_worker::data::{self, Dataset, Scaling, check_fit};
+use windlass_worker::models::by_name;
+
+use super::federated;
+use super::model_spec::ModelSpec;
+use super::run_config::{RunConfig, Workload};
+use crate::args::ScaleFlag;
+use crate::error::{Failure, OrExit, Outcome};
+use crate::evaluation::dataset::{self, is_built_in};
+use crate::evaluation::scorer::Scorer;
+use crate::run_dir::{MODEL_FILE, PLAN_FILE, model_file, read_plan};
+use crate::ui::{remark, shell};
+
+/// The environment variable with the default for `--data`.
+const DATA_VARIABLE: &str = "WINDLASS_DATA";
+
+/// A complete, checked plan.
+#[derive(Clone, Debug)]
+pub(crate) struct Planned {
+    pub(crate) plan: Plan,
+    /// The loaded data, if the model is built in.
+    pub(crate) scorer: Option<Arc<Scorer>>,
+}
+
+impl RunConfig {
+    /// Makes the plan of a new run, which loads the data of a built-in model. `script` is what the script has
+    /// declared, if the workload is one.
+    ///
+    /// # Errors
+    /// If a flag is invalid, or the model and the data are missing or do not fit each other.
+    pub(crate) fn plan(&self, name: &str, script: Option<&ModelSpec>) -> Outcome<Planned> {
+        let draft = self.draft(name)?;
+        if self.stored_plan.is_some() {
+            return self.with_data_of(draft);
+        }
+        let mut plan = self.skeleton(name, script)?;
+        self.adopt_initial_model(&mut plan)?;
+        let custom =
+            if let Workload::Executable { model, .. } = &self.workload { model.as_ref() } else { script };
+        let scorer = match custom {
+            Some(model) => self.add_custom_model(&mut plan, model).map(|()| None)?,
+            None => Some(Arc::new(self.add_built_in_model(&mut plan)?)),
+        };
+        plan.cluster.servers = self.servers_for(&plan.model.variables);
+        if let (Mode::Fedavg(fedavg), None) = (&plan.mode, federated::specified_rounds(self, script)) {
+            let rounds = federated::rounds_for_epochs(&plan, fedavg);
+            plan.mode = Mode::Fedavg(Fedavg { rounds, ..fedavg.clone() });
+        }
+        plan.training.evaluate_every = self.evaluation_interval(&plan, script);
+        plan.check().or_exit(Exit::Usage)?;
+        Ok(Planned { plan, scorer })
+    }
+
+    /// Loads the data of an existing plan, from `--data` if that is given.
+    pub(super) fn with_data_of(&self, mut plan: Plan) -> Outcome<Planned> {
+        let path = self.settings.data.path.as_deref();
+        let scorer = match &self.workload {
+            _ if is_built_in(&plan.model.name) => Some(Arc::new(dataset::of_plan(&plan, path)?)),
+            Workload::BuiltIn => return Err(needs_its_workload(&plan)),
+            Workload::Script { .. } | Workload::Executable { .. } => None,
+        };
+        if let Some(path) = self.data_path()? {
+            plan.data.path = path;
+        }
+        Ok(Planned { plan, scorer })
+    }
+
+    /// The path of `--data` as a plan stores it.
+    ///
+    /// # Errors
+    /// If it is not valid UTF-8.
+    pub(crate) fn data_path(&self) -> Outcome<Option<String>> {
+        self.settings.data.path.as_deref().map(utf8).transpose()
+    }
+
+    /// The model file that `--init-from` names, directly or by its run directory.
+    ///
+    /// # Errors
+    /// If there is no such file.
+    pub(crate) fn initial_model_file(&self) -> Outcome<Option<PathBuf>> {
+        let Some(path) = &self.init_from else { return Ok(None) };
+        let file = if path.is_dir() { path.join(MODEL_FILE) } else { path.clone() };
+        let shown = shell::path(path);
+        if file.is_file() {
+            Ok(Some(file))
+        } else if path.join(PLAN_FILE).exists() {
+            Err(Failure::new(Exit::Input, format!("`--init-from {shown}` names an unfinished run")).with_hint(format!(
+                "finish it with `--resume {shown}`, or run `windlass checkpoint export {shown} --to model.safetensors`"
+            )))
+        } else {
+            Err(Failure::new(Exit::Input, format!("`--init-from {shown}` is neither a model file nor a run")))
+        }
+    }
+
+    /// Takes the architecture, the classes and the feature order from `--init-from`, unless flags specify them.
+    fn adopt_initial_model(&self, plan: &mut Plan) -> Outcome<()> {
+        let Some(file) = self.initial_model_file()? else { return Ok(()) };
+        let its_plan = file.with_file_name(PLAN_FILE);
+        if its_plan.exists() && !self.given.has("model") && !self.workload.has_custom_model() {
+            plan.model.name = read_plan(&its_plan)?.model.name;
+        }
+        let (names, schema) = (model_file::names(&file)?, &mut plan.data.schema);
+        if schema.classes.is_empty() {
+            schema.classes = names.classes;
+        }
+        schema.features = names.features;
+        Ok(())
+    }
+
+    fn add_custom_model(&self, plan: &mut Plan, model: &ModelSpec) -> Outcome<()> {
+        // The data of a custom model is read only to compute its scale.
+        match (self.scaling(ScaleFlag::None), &self.settings.data.path) {
+            (None, _) => {}
+            (Some(_), None) => return Err(Failure::usage("`--scale` requires `--data` with a custom model")),
+            (Some(scaling), Some(path)) => {
+                let loaded = data::load_for(plan, path).or_exit(Exit::Input)?;
+                plan.data.schema = schema(plan, &loaded, loaded.train.scale(scaling, false));
+            }
+        }
+        plan.data.path = self.data_path()?.unwrap_or_default();
+        plan.data.validation = 0;
+        // A script may not know the size of its data.
+        plan.data.train_examples = model.examples.max(self.workload.script().is_some().into());
+        plan.model = Model {
+            updates: model.updates.clone(),
+            untrained: model.untrained.clone(),
+            ..Model::new(OWN_MODEL, model.variables.clone())
+        };
+        Ok(())
+    }
+
+    fn add_built_in_model(&self, plan: &mut Plan) -> Outcome<Scorer> {
+        let name = plan.model.name.clone();
+        let model = by_name(&name).or_fail(Exit::Usage, "--model")?;
+        let default = || std::env::var_os(DATA_VARIABLE).map_or_else(|| MNIST.into(), PathBuf::from);
+        let path = self.settings.data.path.clone().unwrap_or_else(default);
+        let mut loaded = data::load_for(plan, &path).or_exit(Exit::Input)?;
+        let is_private = plan.clients.partition == Partition::Own;
+        if is_private && plan.data.schema.classes.is_empty() {
+            loaded = loaded.with_classes_to(model.input().classes).or_exit(Exit::Input)?;
+        }
+        check_fit(&name, model.input(), &loaded).map_err(|error| {
+            let fitting = fitting_model(&name, &loaded.train);
+            Failure::of(Exit::Input, error)
+                .with_hint(format!("try `--model {fitting}`; the hidden layers are up to you"))
+        })?;
+        let examples = loaded.train.len() as u64;
+        if u64::from(plan.clients.count) > examples {
+            let flag = if self.settings.federated.clients.is_some() { "--clients" } else { "--workers" };
+            let (count, path) = (plan.clients.count, path.display());
+            return Err(Failure::usage(format!(
+                "{flag} is {count}, but {path} has only {examples} training examples"
+            )));
+        }
+        plan.model = Model::new(name.as_str(), model.variables());
+        let split = dataset::split(plan, &loaded)?;
+        plan.data.path = utf8(&path)?;
+        plan.data.fingerprint = if is_private { String::new() } else { dataset::fingerprint(&loaded) };
+        plan.data.schema = schema(plan, &loaded, self.scale_of(&plan.model, &loaded.train));
+        plan.clients.sizes = split.as_ref().map_or_else(Vec::new, |split| split.sizes());
+        plan.data.train_examples = split.as_ref().map_or(examples, |split| split.examples());
+        Ok(Scorer::new(name, loaded, split))
+    }
+
+    /// The scale that the flags give to the features of a built-in model.
+    pub(super) fn scale_of(&self, model: &Model, train: &Dataset) -> Option<Scale> {
+        // A convolution mixes neighboring features, so they must all have the same scale.
+        let is_shared = model.variables.first().is_some_and(|first| first.shape.len() > 2);
+        train.scale(self.scaling(ScaleFlag::Auto)?, is_shared)
+    }
+
+    fn scaling(&self, default: ScaleFlag) -> Option<Scaling> {
+        match self.settings.data.scale.unwrap_or(default) {
+            ScaleFlag::Auto => Some(Scaling::Auto),
+            ScaleFlag::Standard => Some(Scaling::Standard),
+            ScaleFlag::Pixels => Some(Scaling::Pixels),
+            ScaleFlag::None => None,
+        }
+    }
+
+    fn evaluation_interval(&self, plan: &Plan, script: Option<&ModelSpec>) -> u64 {
+        // With this interval only the final model is evaluated, and the servers store no snapshots.
+        const NEVER: u64 = i64::MAX as u64;
+        let needs_snapshots =
+            script.is_none_or(|script| script.evaluates) || self.checkpoints.keep == KEEP_ALL;
+        self.settings.optimization.evaluate_every.unwrap_or(match plan.goal() {
+            _ if !needs_snapshots => NEVER,
+            Goal::Rounds(_) => 1,
+            Goal::Examples(_) if script.is_some_and(|script| script.examples == 0) => NEVER,
+            Goal::Examples(_) => (plan.data.train_examples / self.evaluations_per_epoch).max(1),
+        })
+    }
+}
+
+/// The error for a plan with a custom model when neither a script nor a worker program is given.
+pub(super) fn needs_its_workload(plan: &Plan) -> Failure {
+    Failure::usage(format!("the run {} does not train a built-in model", plan.name))
+        .with_hint("add its script, as in `-- python train.py`, or its `--worker-program`")
+}
+
+/// A fully connected model with the right input and output sizes for the data.
+fn fitting_model(model: &str, examples: &Dataset) -> String {
+    let (features, classes) = (examples.feature_count(), examples.classes());
+    match model {
+        "softmax" => format!("mlp:{features}-{classes}"),
+        _ => format!("mlp:{features}-{}-{classes}", (features + classes).clamp(16, 200)),
+    }
+}
+
+/// The plan's schema with the names in the loaded data.
+fn schema(plan: &Plan, loaded: &data::Data, scale: Option<Scale>) -> Schema {
+    let data::Names { classes, features, missing } = loaded.names.clone();
+    if let Some(column) = loaded.train.numbering().and_then(|feature| features.get(feature)) {
+        remark(&format!(
+            "note: the column {column} looks like a row number, which does not generalize; ignore it with \
+             --drop-column {column:?}"
+        ));
+    }
+    let missing = plan.data.schema.missing.as_ref().map(|_| missing);
+    Schema { classes, features, missing, scale, ..plan.data.schema.clone() }
+}
+
+fn utf8(path: &Path) -> Outcome<String> {
+    let text = path.to_str().map(str::to_owned);
+    text.ok_or_else(|| Failure::usage(format!("the data path {} is not valid UTF-8", path.display())))
+}

@@ -1,0 +1,57 @@
+//! Describes a model that is not built in, as a script or the `--variable` flags declare it.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Deserializer};
+use windlass_common::layout::{Initial, VALUES_MAX, Variable};
+use windlass_common::plan::UpdateRule;
+
+/// What a custom workload trains. A script sends this as one line of JSON when it joins.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq)]
+#[serde(default)]
+pub(crate) struct ModelSpec {
+    /// The parameter tensors, in order.
+    #[serde(deserialize_with = "names_and_shapes")]
+    pub(crate) variables: Vec<Variable>,
+    /// Examples per epoch; 0 if unknown.
+    pub(crate) examples: u64,
+    /// The script's optimizer, if the servers run it.
+    pub(crate) optimizer: Option<String>,
+    /// How each tensor is updated; empty if all are updated the same way.
+    pub(crate) updates: Vec<UpdateRule>,
+    /// A digest of the frozen parameters.
+    pub(crate) untrained: String,
+    /// The number of clients, in federated modes.
+    pub(crate) clients: Option<u32>,
+    /// The number of rounds, in federated modes.
+    pub(crate) rounds: Option<u64>,
+    /// The fraction of the clients in each round.
+    pub(crate) fraction: Option<f64>,
+    /// Whether the script has an evaluation function.
+    pub(crate) evaluates: bool,
+    /// The user's own modules that the script has imported.
+    pub(crate) sources: Vec<PathBuf>,
+}
+
+impl ModelSpec {
+    /// Stands in for a model that is not known yet, so that flags can be checked early. It is large enough for
+    /// any number of shards, and small enough for any cohort.
+    pub(super) fn placeholder() -> Self {
+        let variables = vec![Variable::new("any", &[1 << 20], Initial::Zeros)];
+        Self { variables, examples: 1, rounds: Some(1), ..Self::default() }
+    }
+
+    /// The number of parameters; `None` if it exceeds what a plan allows.
+    pub(crate) fn parameter_count(&self) -> Option<u64> {
+        let elements =
+            |shape: &[u64]| shape.iter().try_fold(1_u64, |product, &size| product.checked_mul(size));
+        let total = self.variables.iter().try_fold(0_u64, |sum, v| sum.checked_add(elements(&v.shape)?));
+        total.filter(|&total| total <= VALUES_MAX)
+    }
+}
+
+fn names_and_shapes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Variable>, D::Error> {
+    let pairs = Vec::<(String, Vec<u64>)>::deserialize(deserializer)?;
+    // The script sends its initial parameters separately.
+    Ok(pairs.into_iter().map(|(name, shape)| Variable { name, shape, initial: Initial::Zeros }).collect())
+}

@@ -1,0 +1,219 @@
+//! Builds the part of a plan that follows from the flags, without loading any data.
+
+use windlass_common::exit::Exit;
+use windlass_common::optimizer::Optimizer;
+use windlass_common::plan::{
+    Cluster, Codecs, Data, FORMAT, Interval, LocalWork, Membership, Mode, Model, OWN_MODEL, Plan, Sampler,
+    Stale, Training,
+};
+use windlass_common::schedule::{Schedule, Shape};
+
+use super::model_spec::ModelSpec;
+use super::run_config::RunConfig;
+use super::settings::BATCH_SIZE;
+use super::{federated, rules};
+use crate::args::{MembershipFlag, ModeName, OrInf};
+use crate::error::{Failure, OrExit, Outcome};
+
+/// The default staleness bound of ssp.
+const STALENESS: u64 = 4;
+/// The default learning rate grows with the number of gradients per step, up to this factor.
+const LR_FACTOR_MAX: u32 = 4;
+/// The default number of epochs.
+const EPOCHS: f64 = 8.0;
+
+impl RunConfig {
+    /// Checks the flags of a new run, and returns its plan with placeholders for the model and the data. This is
+    /// fast, so mistakes are reported before data is loaded or a script is started.
+    ///
+    /// # Errors
+    /// If a flag does not apply or is out of range.
+    pub(crate) fn draft(&self, name: &str) -> Outcome<Plan> {
+        rules::check(self)?;
+        if let Some(stored) = &self.stored_plan {
+            let plan = Plan { name: name.to_owned(), ..stored.clone() };
+            plan.check().or_exit(Exit::Usage)?;
+            return Ok(plan);
+        }
+        self.check_combinations()?;
+        let placeholder = ModelSpec::placeholder();
+        let is_script = self.workload.script().is_some();
+        let plan = self.skeleton(name, is_script.then_some(&placeholder))?;
+        let mut checked = plan.clone();
+        if let Mode::Fedavg(fedavg) = &mut checked.mode {
+            if is_script {
+                // Only the script knows how many clients there are to select from.
+                (fedavg.cohort, fedavg.asked, fedavg.quorum) = (1, 1, 1);
+            }
+            if is_script || fedavg.sampler == Sampler::BySize {
+                fedavg.sampler = Sampler::Uniform;
+            }
+        }
+        checked.check().or_exit(Exit::Usage)?;
+        Ok(plan)
+    }
+
+    /// Checks the values that are only valid together with others.
+    fn check_combinations(&self) -> Outcome<()> {
+        let settings = &self.settings;
+        if settings.cluster.workers_max.is_some() && settings.cluster.membership == MembershipFlag::Fixed {
+            return Err(Failure::usage("`--workers-max` requires `--membership elastic`"));
+        }
+        if self.batch_size().is_none() && !settings.mode.name.is_federated() {
+            return Err(Failure::usage("`--batch-size inf` requires `--mode fedavg|fedbuff|fedasync`"));
+        }
+        match settings.federated.fraction {
+            Some(fraction) if !(0.0..=1.0).contains(&fraction) => {
+                Err(Failure::usage(format!("`--fraction` must be between 0 and 1, not {fraction}")))
+            }
+            _ => self.check_length(),
+        }
+    }
+
+    /// Checks that the length of the run is specified only once.
+    pub(super) fn check_length(&self) -> Outcome<()> {
+        if self.settings.federated.rounds.is_some() && self.settings.optimization.epochs.is_some() {
+            return Err(Failure::usage("`--rounds` and `--epochs` both set the length of the run")
+                .with_hint("use only one of them"));
+        }
+        Ok(())
+    }
+
+    /// The unchecked plan, with placeholders for the model and the data.
+    pub(super) fn skeleton(&self, name: &str, script: Option<&ModelSpec>) -> Outcome<Plan> {
+        let (settings, flags) = (&self.settings, &self.settings.optimization);
+        let mode = self.mode(script);
+        let optimizer = match script.and_then(|script| script.optimizer.as_ref()) {
+            Some(text) => text.parse().or_fail(Exit::Input, "the script's optimizer")?,
+            None => self.optimizer()?,
+        };
+        // A script applies its own learning rate and schedule, and so do federated clients.
+        let is_constant = script.is_some() || settings.mode.name.is_federated();
+        let default_lr =
+            if script.is_some() { 1.0 } else { default_lr(&optimizer, &mode, settings.cluster.workers) };
+        let schedule = Schedule {
+            rate: self.lr()?.unwrap_or(default_lr),
+            warm_up: flags.warmup.unwrap_or(if is_constant { 0.0 } else { Schedule::default().warm_up }),
+            shape: flags.schedule.clone().unwrap_or(if is_constant {
+                Shape::Constant
+            } else {
+                Shape::default()
+            }),
+        };
+        let is_open_ended = script.is_some() && settings.mode.name != ModeName::Fedavg;
+        let in_flight = settings.mode.in_flight.unwrap_or(1);
+        let training = Training {
+            batch: self.batch_size().unwrap_or(BATCH_SIZE),
+            passes: if is_open_ended { f64::INFINITY } else { flags.epochs.unwrap_or(EPOCHS) },
+            compute_threads: settings.cluster.compute_threads,
+            evaluate_every: flags.evaluate_every.unwrap_or(1),
+            overlap: !settings.compression.no_overlap,
+            interval: settings.mode.sync_every.map(|every| Interval { every, in_flight }),
+        };
+        let model_name = if self.workload.has_custom_model() { OWN_MODEL } else { &settings.data.model };
+        let model = Model::new(model_name, ModelSpec::placeholder().variables);
+        Ok(Plan {
+            format: FORMAT,
+            name: name.to_owned(),
+            seed: flags.seed,
+            mode,
+            cluster: self.cluster(self.servers_for(&model.variables)),
+            clients: federated::clients(self, script),
+            log: self.log,
+            heterogeneity: federated::heterogeneity(settings),
+            training,
+            codecs: Codecs { push: settings.compression.push_codec, pull: settings.compression.pull_codec },
+            optimizer,
+            schedule,
+            checkpoints: self.checkpoints,
+            data: Data {
+                path: String::new(),
+                label_column: settings.data.label_column.clone(),
+                validation: settings.data.validation,
+                train_examples: 1,
+                fingerprint: String::new(),
+                schema: self.schema(),
+            },
+            model,
+        })
+    }
+
+    fn cluster(&self, servers: u32) -> Cluster {
+        let flags = &self.settings.cluster;
+        Cluster {
+            servers,
+            shards_per_server: flags.shards_per_server,
+            replicas: flags.replicas,
+            workers: flags.workers,
+            membership: match flags.membership {
+                MembershipFlag::Fixed => Membership::Fixed,
+                MembershipFlag::Elastic => {
+                    Membership::Elastic { workers_max: flags.workers_max.unwrap_or(flags.workers) }
+                }
+            },
+            join_deadline_s: flags.join_timeout,
+            rejoin_deadline_s: flags.rejoin_timeout,
+            lease_s: flags.lease,
+            stall_deadline_s: flags.stall_timeout,
+        }
+    }
+
+    fn mode(&self, script: Option<&ModelSpec>) -> Mode {
+        let flags = &self.settings.mode;
+        let (scaling, compensation) = (self.staleness_scaling(), flags.compensate);
+        // With local steps, the workers overlap their pushes themselves.
+        let in_flight = flags.in_flight.filter(|_| flags.sync_every.is_none()).unwrap_or(1);
+        let buffer = flags.buffer.unwrap_or(self.settings.cluster.workers);
+        match flags.name {
+            ModeName::Sync | ModeName::Diloco => Mode::Sync { backup: flags.backup.unwrap_or(0) },
+            ModeName::Async => Mode::Async { scaling, compensation, in_flight },
+            ModeName::Ssp => {
+                let staleness = flags.staleness.map_or(Some(STALENESS), |OrInf(bound)| bound);
+                Mode::Ssp { staleness, scaling, compensation, in_flight }
+            }
+            ModeName::Softsync => Mode::Softsync { buffer, scaling, stale: Stale::Kept },
+            ModeName::Batchsync => Mode::Softsync { buffer, scaling, stale: Stale::Late },
+            ModeName::Fedavg => Mode::Fedavg(federated::fedavg(self, script)),
+            ModeName::Fedbuff => Mode::Fedbuff { buffer, scaling, local: federated::local_work(self) },
+            ModeName::Fedasync => Mode::Fedasync { scaling, local: federated::local_work(self) },
+        }
+    }
+}
+
+/// A flag to retry a diverged run with: a tenth of its learning rate, and at most the default.
+pub(crate) fn lower_lr_flag(plan: &Plan) -> String {
+    let (flag, lr, default) = match plan.mode.local() {
+        Some(local) => ("--local-lr", local.rate, LocalWork::default().rate),
+        None => ("--lr", plan.schedule.rate, default_lr(&plan.optimizer, &plan.mode, plan.cluster.workers)),
+    };
+    let lower = (lr / 10.0).min(default);
+    // Round to two digits, because a tenth of 0.7 is 0.06999999999999999.
+    format!("{flag} {}", format!("{lower:.1e}").parse().unwrap_or(lower))
+}
+
+/// The default peak learning rate. Averaging n gradients allows an n times higher one (Goyal et al. 2017, section
+/// 2.1), up to a limit. Adaptive optimizers use the same one for any n.
+fn default_lr(optimizer: &Optimizer, mode: &Mode, workers: u32) -> f64 {
+    let is_adaptive =
+        !matches!(optimizer, Optimizer::Sgd(_) | Optimizer::Momentum(_) | Optimizer::Nesterov(_));
+    let averaged = match mode {
+        Mode::Fedasync { .. } => return 0.6,
+        // A server learning rate of 1 adopts the clients' average as it is.
+        Mode::Fedavg(_) | Mode::Fedbuff { .. } if !is_adaptive => return 1.0,
+        Mode::Sync { backup } => workers.saturating_sub(*backup),
+        Mode::Softsync { buffer, .. } => *buffer,
+        Mode::Async { .. } | Mode::Ssp { .. } | Mode::Fedavg(_) | Mode::Fedbuff { .. } => 1,
+    };
+    let factor = f64::from(averaged.clamp(1, LR_FACTOR_MAX));
+    match optimizer {
+        Optimizer::Sgd(_) => factor / 10.0,
+        // With momentum 0.9, the velocity sums about ten gradients.
+        Optimizer::Momentum(_) | Optimizer::Nesterov(_) => factor / 100.0,
+        Optimizer::Adagrad(_) => 0.01,
+        Optimizer::Rmsprop(_) | Optimizer::Adam(_) | Optimizer::Adamw(_) => 0.001,
+        // It receives the workers' local updates, as federated modes do.
+        Optimizer::Delayed(_) => 1.0,
+        // About 10^-1.5, the best server learning rate for several tasks in Reddi et al. 2021.
+        Optimizer::FedAdagrad(_) | Optimizer::FedAdam(_) | Optimizer::FedYogi(_) => 0.03,
+    }
+}

@@ -1,0 +1,188 @@
+//! Applies the flags to the plan of a run that resumes.
+
+use windlass_common::exit::Exit;
+use windlass_common::plan::{Fedavg, Membership, Mode, OWN_MODEL, Partition, Plan};
+
+use super::data::{Planned, needs_its_workload};
+use super::federated;
+use super::rules::{self, OnResume, RULES, Scope};
+use super::run_config::{RunConfig, Workload};
+use crate::error::{Failure, OrExit, Outcome};
+
+impl RunConfig {
+    /// The plan with which a run resumes, before its data is loaded. Flags that the user omits keep the run's
+    /// settings. `windlass join` is expected to repeat its first command, so there the defaults must match too.
+    ///
+    /// # Errors
+    /// If a flag does not apply to the run, or would change a setting that is fixed.
+    pub(crate) fn resumed_draft(&self, before: &Plan) -> Outcome<Plan> {
+        self.check_workload(before)?;
+        match &self.stored_plan {
+            Some(stored) if self.ranks.is_some() => {
+                rules::check(self)?;
+                let same_data =
+                    Plan { data: before.data.clone(), clients: before.clients.clone(), ..stored.clone() };
+                if let Some(what) = before.differs_in_training(&same_data) {
+                    return Err(fixed_setting(before, &format!("`--plan` would change {what}")));
+                }
+            }
+            _ => self.check_fixed_settings(before)?,
+        }
+        let mut plan = before.clone();
+        self.change_schedule(&mut plan)?;
+        self.change_operations(&mut plan);
+        self.change_workers(&mut plan)?;
+        plan.check().or_exit(Exit::Usage)?;
+        Ok(plan)
+    }
+
+    /// The complete plan with which a run resumes.
+    ///
+    /// # Errors
+    /// As [`Self::resumed_draft`], or if the data is not the run's.
+    pub(crate) fn resumed_plan(&self, before: &Plan) -> Outcome<Planned> {
+        let mut planned = self.with_data_of(self.resumed_draft(before)?)?;
+        if let Some(scorer) = &planned.scorer {
+            let plan = &mut planned.plan;
+            if self.given.has("scale") && self.scale_of(&plan.model, scorer.train()) != plan.data.schema.scale
+            {
+                return Err(differing_flag(before, "scale", true));
+            }
+            if plan.clients.sizes.is_empty() {
+                plan.clients.sizes = scorer.sizes().unwrap_or_default();
+            }
+        }
+        planned.plan.check().or_exit(Exit::Usage)?;
+        Ok(planned)
+    }
+
+    fn check_workload(&self, plan: &Plan) -> Outcome<()> {
+        match (&self.workload, plan.model.name == OWN_MODEL) {
+            (Workload::BuiltIn, true) => Err(needs_its_workload(plan)),
+            (Workload::Script { .. }, false) => {
+                let message = format!(
+                    "the run {} trains the built-in model {}, not a script",
+                    plan.name, plan.model.name
+                );
+                Err(Failure::usage(message)
+                    .with_hint("resume it without a script, or use another run directory"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn check_fixed_settings(&self, plan: &Plan) -> Outcome<()> {
+        let (scope, repeats_command) = (Scope::resuming(self, plan), self.ranks.is_some());
+        for rule in RULES {
+            let is_typed = self.given.has(rule.flag);
+            match rule.check(scope, self.given.value(rule.flag)) {
+                Err(failure) if is_typed => return Err(failure),
+                Err(_) => continue,
+                Ok(()) => {}
+            }
+            match rule.on_resume {
+                OnResume::Rejected if is_typed && !repeats_command => {
+                    return Err(Failure::usage(format!("`--{}` cannot be used with `--resume`", rule.flag))
+                        .with_hint("it only applies to a new run, so omit it"));
+                }
+                OnResume::Keeps(agrees) if (is_typed || repeats_command) && !agrees(self, plan) => {
+                    return Err(differing_flag(plan, rule.flag, is_typed));
+                }
+                _ => {}
+            }
+        }
+        self.check_length()
+    }
+
+    /// Applies the learning rates and the length of the run.
+    fn change_schedule(&self, plan: &mut Plan) -> Outcome<()> {
+        let (flags, federated) = (&self.settings.optimization, &self.settings.federated);
+        if let (true, Some(lr)) = (self.given.has("lr"), self.lr()?) {
+            plan.schedule.rate = lr;
+        }
+        if let Some(shape) = &flags.schedule {
+            plan.schedule.shape = shape.clone();
+        }
+        plan.schedule.warm_up = flags.warmup.unwrap_or(plan.schedule.warm_up);
+        plan.training.passes = flags.epochs.unwrap_or(plan.training.passes);
+        if let (true, Some(local)) = (self.given.has("local-lr"), plan.mode.local_mut()) {
+            local.rate = federated.local_lr;
+        }
+        if let Mode::Fedavg(fedavg) = &plan.mode {
+            let from_epochs = flags.epochs.map(|_| federated::rounds_for_epochs(plan, fedavg));
+            let rounds = federated.rounds.or(from_epochs).unwrap_or(fedavg.rounds);
+            plan.mode = Mode::Fedavg(Fedavg { rounds, ..fedavg.clone() });
+        }
+        Ok(())
+    }
+
+    /// Applies the settings that do not affect what the run learns.
+    fn change_operations(&self, plan: &mut Plan) {
+        fn set<T>(is_typed: bool, setting: &mut T, value: T) {
+            if is_typed {
+                *setting = value;
+            }
+        }
+        let (has, flags, cluster) = (|flag| self.given.has(flag), &self.settings.cluster, &mut plan.cluster);
+        cluster.servers =
+            self.specified_servers().unwrap_or(cluster.servers.min(self.ranks.unwrap_or(u32::MAX)));
+        set(has("shards-per-server"), &mut cluster.shards_per_server, flags.shards_per_server);
+        set(has("replicas"), &mut cluster.replicas, flags.replicas);
+        set(has("join-timeout"), &mut cluster.join_deadline_s, flags.join_timeout);
+        set(has("rejoin-timeout"), &mut cluster.rejoin_deadline_s, flags.rejoin_timeout);
+        set(has("lease"), &mut cluster.lease_s, flags.lease);
+        set(has("stall-timeout"), &mut cluster.stall_deadline_s, flags.stall_timeout);
+        set(has("no-overlap"), &mut plan.training.overlap, false);
+        set(has("checkpoint-every"), &mut plan.checkpoints.every, self.checkpoints.every);
+        set(has("keep"), &mut plan.checkpoints.keep, self.checkpoints.keep);
+        set(has("log"), &mut plan.log, self.log);
+    }
+
+    /// Applies the number of workers. Where each worker is one client, the number of clients follows it.
+    fn change_workers(&self, plan: &mut Plan) -> Outcome<()> {
+        let (before, clients) = (plan.cluster.workers, plan.clients.count);
+        let Some(workers) = self.ranks.or(self.specified_workers()).filter(|&workers| workers != before)
+        else {
+            return Ok(());
+        };
+        let is_one_each =
+            plan.clients.partition == Partition::Iid && clients == before && plan.mode.local().is_none();
+        let impossible = |why: String| Failure::usage(format!("cannot resume with {workers} workers: {why}"));
+        plan.cluster.workers = workers;
+        match plan.cluster.membership {
+            Membership::Elastic { workers_max } if is_one_each && workers_max == before => {
+                plan.cluster.membership = Membership::Elastic { workers_max: workers };
+            }
+            Membership::Elastic { workers_max } if workers > workers_max => {
+                return Err(impossible(format!("the run started with `--workers-max {workers_max}`")));
+            }
+            _ => {}
+        }
+        if is_one_each {
+            plan.clients.count = plan.cluster.workers_max();
+            plan.clients.sizes.clear();
+        } else if plan.clients.partition == Partition::Own {
+            return Err(impossible(format!(
+                "with `--partition own`, all {clients} workers are needed for their data"
+            )));
+        } else if workers > clients {
+            return Err(impossible(format!("the data is partitioned among only {clients} clients")));
+        }
+        Ok(())
+    }
+}
+
+fn differing_flag(plan: &Plan, flag: &str, is_typed: bool) -> Failure {
+    match is_typed {
+        true => fixed_setting(plan, &format!("`--{flag}` differs from the value that it started with")),
+        false => {
+            fixed_setting(plan, &format!("it started with a different `--{flag}`, which this command omits"))
+        }
+    }
+}
+
+fn fixed_setting(plan: &Plan, problem: &str) -> Failure {
+    Failure::usage(format!("cannot resume the run {}: {problem}", plan.name)).with_hint(
+        "use the original settings, which are in its plan.toml, or start a new run in another directory",
+    )
+}

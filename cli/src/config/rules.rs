@@ -1,0 +1,296 @@
+//! Defines, in one table, which workloads and modes each flag applies to, and what it means when a run resumes.
+
+use windlass_common::plan::{Fedavg, LocalWork, Membership, Mode, OWN_MODEL, Plan};
+
+use super::federated::{cohort_of, hosting, local_work, weights};
+use super::run_config::RunConfig;
+use crate::args::{MembershipFlag, ModeName, OrInf};
+use crate::error::{Failure, Outcome};
+
+use ModeName::{Async, Batchsync, Fedasync, Fedavg as FedavgMode, Fedbuff, Softsync, Ssp, Sync};
+use OnResume::{Changes, Keeps, Rejected};
+use Workloads::{All, Custom, NoScript, ServerOptimizer};
+
+/// One row of the table.
+pub(super) struct Rule {
+    /// The flag, without its dashes.
+    pub(super) flag: &'static str,
+    workloads: Workloads,
+    /// The modes that the flag applies to; empty for all modes.
+    modes: &'static [ModeName],
+    pub(super) on_resume: OnResume,
+    /// A value that asks for nothing, and is therefore accepted in every mode.
+    neutral: Option<&'static str>,
+}
+
+/// The workloads that a flag applies to.
+#[derive(Clone, Copy)]
+enum Workloads {
+    All,
+    /// A script decides this itself.
+    NoScript,
+    /// A script brings its own optimizer, unless it takes local steps and the servers run the outer one.
+    ServerOptimizer,
+    /// Scripts and worker programs with a model of their own.
+    Custom,
+}
+
+/// What a flag means for a run that resumes.
+pub(super) enum OnResume {
+    /// The new value takes effect.
+    Changes,
+    /// The setting is fixed for the life of the run. The function tells whether the flag agrees with the plan.
+    Keeps(fn(&RunConfig, &Plan) -> bool),
+    /// The flag is only for a new run.
+    Rejected,
+}
+
+const ANY: &[ModeName] = &[];
+const ROUNDS: &[ModeName] = &[FedavgMode];
+const FEDERATED: &[ModeName] = &[FedavgMode, Fedbuff, Fedasync];
+const IMMEDIATE: &[ModeName] = &[Async, Ssp];
+const BUFFERED: &[ModeName] = &[Fedbuff, Softsync, Batchsync];
+const STALE: &[ModeName] = &[Async, Ssp, Softsync, Batchsync, Fedbuff, Fedasync];
+
+/// The flags that may accompany `--plan`, because they are not about the plan's content.
+const WITH_STORED_PLAN: [&str; 6] = ["plan", "name", "run-dir", "init-from", "data", "worker-program"];
+
+/// The rules. A flag that is not listed, such as `--quiet`, is valid everywhere.
+#[rustfmt::skip]
+pub(super) const RULES: &[Rule] = &[
+    rule("plan",               NoScript,        ANY,       Rejected),
+    rule("name",               All,             ANY,       Rejected),
+    rule("run-dir",            All,             ANY,       Rejected),
+    rule("init-from",          All,             ANY,       Rejected),
+    rule("worker-program",     NoScript,        ANY,       Changes),
+    rule("checkpoint-every",   All,             ANY,       Changes),
+    rule("keep",               All,             ANY,       Changes),
+    rule("log",                All,             ANY,       Changes),
+
+    rule("mode",               All,             ANY,       Keeps(same_mode)),
+    rule("sync-every",         Custom,          ANY,       Keeps(|c, p| c.settings.mode.sync_every == p.training.interval.map(|i| i.every))),
+    rule("staleness",          All,             &[Ssp],    Keeps(|c, p| c.settings.mode.staleness.is_none_or(|OrInf(s)| matches!(p.mode, Mode::Ssp { staleness, .. } if staleness == s)))),
+    rule("backup",             All,             &[Sync],   Keeps(|c, p| p.mode == Mode::Sync { backup: c.settings.mode.backup.unwrap_or(0) })),
+    rule("buffer",             All,             BUFFERED,  Keeps(|c, p| c.settings.mode.buffer.is_none_or(|b| matches!(p.mode, Mode::Softsync { buffer, .. } | Mode::Fedbuff { buffer, .. } if buffer == b)))),
+    rule("staleness-scaling",  All,             STALE,     Keeps(same_scaling)),
+    rule("compensate",         All,             IMMEDIATE, Keeps(|c, p| c.settings.mode.compensate.filter(|&lambda| lambda != 0.0) == p.mode.compensation())),
+    rule("in-flight",          All,             IMMEDIATE, Keeps(|c, p| c.settings.mode.in_flight.unwrap_or(1) == p.training.interval.map_or(p.mode.in_flight(), |i| i.in_flight))),
+
+    rule("model",              NoScript,        ANY,       Keeps(same_model)),
+    rule("variable",           NoScript,        ANY,       Keeps(|c, p| c.settings.custom.variables.is_empty() || c.settings.custom.variables == p.model.variables)),
+    rule("examples",           NoScript,        ANY,       Keeps(|c, p| c.settings.custom.examples.is_none_or(|n| n == p.data.train_examples))),
+    rule("data",               NoScript,        ANY,       Changes),
+    rule("label-column",       NoScript,        ANY,       Keeps(|c, p| c.settings.data.label_column == p.data.label_column)),
+    rule("drop-column",        NoScript,        ANY,       Keeps(|c, p| c.settings.data.drop_column == p.data.schema.dropped)),
+    // The scale depends on the data, so it is compared once they are loaded.
+    rule("scale",              NoScript,        ANY,       Keeps(|_, _| true)),
+    rule("missing",            NoScript,        ANY,       Keeps(|c, p| c.schema().missing.is_some() == p.data.schema.missing.is_some())),
+    rule("decimal",            NoScript,        ANY,       Keeps(|c, p| c.schema().decimal == p.data.schema.decimal)),
+    rule("classes",            All,             ANY,       Keeps(|c, p| c.settings.data.classes.is_empty() || c.settings.data.classes == p.data.schema.classes)),
+    rule("validation",         NoScript,        ANY,       Keeps(|c, p| p.model.name == OWN_MODEL || c.settings.data.validation == p.data.validation)),
+
+    rule("workers",            All,             ANY,       Changes),
+    rule("servers",            All,             ANY,       Changes),
+    rule("shards-per-server",  All,             ANY,       Changes),
+    rule("replicas",           All,             ANY,       Changes),
+    rule("compute-threads",    NoScript,        ANY,       Keeps(|c, p| c.settings.cluster.compute_threads == p.training.compute_threads)),
+    rule("membership",         All,             ANY,       Keeps(|c, p| (c.settings.cluster.membership == MembershipFlag::Fixed) == (p.cluster.membership == Membership::Fixed))),
+    rule("workers-max",        All,             ANY,       Keeps(|c, p| c.settings.cluster.workers_max.is_none_or(|workers_max| p.cluster.membership == Membership::Elastic { workers_max }))),
+    rule("join-timeout",       All,             ANY,       Changes),
+    rule("rejoin-timeout",     All,             ANY,       Changes),
+    rule("lease",              All,             ANY,       Changes),
+    rule("stall-timeout",      All,             ANY,       Changes),
+
+    rule("epochs",             NoScript,        ANY,       Changes),
+    rule("batch-size",         NoScript,        ANY,       Keeps(|c, p| p.mode.local().map_or(c.batch_size() == Some(p.training.batch), |local| local.batch == local_work(c).batch))),
+    rule("lr",                 ServerOptimizer, ANY,       Changes),
+    rule("optimizer",          ServerOptimizer, ANY,       Keeps(|c, p| c.optimizer().is_ok_and(|optimizer| optimizer == p.optimizer))),
+    rule("weight-decay",       ServerOptimizer, ANY,       Keeps(|c, p| c.settings.optimization.weight_decay.is_none_or(|decay| { p.optimizer }.weight_decay_mut().copied() == Some(decay)))),
+    rule("schedule",           ServerOptimizer, ANY,       Changes),
+    rule("warmup",             ServerOptimizer, ANY,       Changes),
+    rule("seed",               All,             ANY,       Keeps(|c, p| c.settings.optimization.seed == p.seed)),
+    rule("evaluate-every",     All,             ANY,       Keeps(|c, p| c.settings.optimization.evaluate_every.is_none_or(|n| n == p.training.evaluate_every))),
+    rule("push-codec",         All,             ANY,       Keeps(|c, p| c.settings.compression.push_codec == p.codecs.push)),
+    rule("pull-codec",         All,             ANY,       Keeps(|c, p| c.settings.compression.pull_codec == p.codecs.pull)),
+    rule("no-overlap",         All,             ANY,       Changes),
+
+    rule("clients",            NoScript,        ANY,       Keeps(|c, p| c.settings.federated.clients.is_none_or(|n| n == p.clients.count))),
+    rule("partition",          NoScript,        ANY,       Keeps(|c, p| c.settings.federated.partition == p.clients.partition)),
+    rule("client-holdout",     NoScript,        ANY,       Keeps(|c, p| c.settings.federated.client_holdout == p.clients.held_out)),
+    rule("feature-noise",      NoScript,        ANY,       Keeps(|c, p| c.settings.federated.feature_noise == p.clients.feature_noise)),
+    rule("rounds",             NoScript,        ROUNDS,    Changes),
+    rule("fraction",           All,             ROUNDS,    Keeps(|c, p| c.settings.federated.fraction.is_none_or(|f| rounds(p, |r| r.cohort == cohort_of(f, initial_clients(c, p)))))),
+    rule("cohort",             All,             ROUNDS,    Keeps(|c, p| c.settings.federated.cohort.is_none_or(|n| rounds(p, |r| r.cohort == n)))),
+    rule("ask",                All,             ROUNDS,    Keeps(|c, p| c.settings.federated.ask.is_none_or(|n| rounds(p, |r| r.asked == n)))),
+    rule("quorum",             All,             ROUNDS,    Keeps(|c, p| c.settings.federated.quorum.is_none_or(|n| rounds(p, |r| r.quorum == n)))),
+    rule("round-deadline",     All,             ROUNDS,    Keeps(|c, p| rounds(p, |r| r.deadline_ms.map(u128::from) == c.settings.federated.round_deadline.map(|time| time.as_millis())))),
+    rule("sampler",            All,             ROUNDS,    Keeps(|c, p| rounds(p, |r| r.sampler == c.settings.federated.sampler))).neutral("uniform"),
+    rule("client-weighting",   All,             ROUNDS,    Keeps(|c, p| rounds(p, |r| r.weights == weights(c)))).neutral("examples"),
+    rule("hosting",            All,             ROUNDS,    Keeps(|c, p| rounds(p, |r| r.hosting == hosting(c)))),
+    rule("local-epochs",       NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.passes))).neutral("1"),
+    rule("local-steps",        NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.steps))),
+    rule("local-lr",           NoScript,        FEDERATED, Changes).neutral("0.1"),
+    rule("local-lr-decay",     NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.rate_decay))).neutral("1"),
+    rule("local-momentum",     NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.momentum))).neutral("0"),
+    rule("local-weight-decay", NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.weight_decay))).neutral("0"),
+    rule("clip-norm",          NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.clip_norm))),
+    rule("proximal",           NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.proximal))).neutral("0"),
+    rule("stragglers",         NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.stragglers))).neutral("0"),
+    rule("straggler-work",     All,             FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.straggler_work))).neutral("kept"),
+
+    rule("step-time",          All,             ANY,       Keeps(|c, p| c.settings.emulation.step_time == p.heterogeneity.step_time)),
+    rule("slow-workers",       All,             ANY,       Keeps(|c, p| c.settings.emulation.slow_workers == p.heterogeneity.slow_workers)),
+    rule("slow-factor",        All,             ANY,       Keeps(|c, p| c.settings.emulation.slow_factor == p.heterogeneity.slow_factor)),
+    rule("slow-pattern",       All,             ANY,       Keeps(|c, p| c.settings.emulation.slow_pattern == p.heterogeneity.slow_pattern)),
+    rule("client-dropout",     NoScript,        FEDERATED, Keeps(|c, p| c.settings.emulation.client_dropout == p.heterogeneity.dropout)).neutral("0"),
+    rule("link-rate",          All,             ANY,       Keeps(|c, p| c.settings.emulation.link_rate == p.heterogeneity.link_rate)),
+];
+
+const fn rule(
+    flag: &'static str,
+    workloads: Workloads,
+    modes: &'static [ModeName],
+    on_resume: OnResume,
+) -> Rule {
+    Rule { flag, workloads, modes, on_resume, neutral: None }
+}
+
+/// The properties of a run that decide which flags apply to it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Scope {
+    pub(super) mode: ModeName,
+    pub(super) is_script: bool,
+    pub(super) has_custom_model: bool,
+    /// Whether workers take local steps between synchronizations.
+    pub(super) has_interval: bool,
+}
+
+impl Scope {
+    /// The scope of a new run.
+    pub(super) fn of(config: &RunConfig) -> Self {
+        Self {
+            mode: config.settings.mode.name,
+            is_script: config.workload.script().is_some(),
+            has_custom_model: config.workload.has_custom_model(),
+            has_interval: config.settings.mode.sync_every.is_some(),
+        }
+    }
+
+    /// The scope of a run that resumes with this plan.
+    pub(super) fn resuming(config: &RunConfig, plan: &Plan) -> Self {
+        Self {
+            mode: ModeName::of(&plan.mode),
+            has_custom_model: plan.model.name == OWN_MODEL,
+            has_interval: plan.training.interval.is_some(),
+            ..Self::of(config)
+        }
+    }
+}
+
+impl Rule {
+    const fn neutral(self, value: &'static str) -> Self {
+        Self { neutral: Some(value), ..self }
+    }
+
+    /// Checks that the flag applies to a run of this scope. `value` is what the user typed for it.
+    pub(super) fn check(&self, scope: Scope, value: Option<&str>) -> Outcome<()> {
+        let flag = self.flag;
+        self.check_workload(scope)?;
+        // Workers that take local steps overlap their own pushes, in any mode.
+        let is_exempt = flag == "in-flight" && scope.has_interval || self.is_neutral(value);
+        if self.modes.is_empty() || self.modes.contains(&scope.mode) || is_exempt {
+            return Ok(());
+        }
+        let modes: Vec<String> = self.modes.iter().map(ToString::to_string).collect();
+        Err(Failure::usage(format!("`--{flag}` requires `--mode {}`", modes.join("|")))
+            .with_hint(format!("it has no effect in {}, so remove it or change the mode", scope.mode)))
+    }
+
+    /// Checks that the flag applies to the workload of this scope, whatever its mode.
+    pub(super) fn check_workload(&self, scope: Scope) -> Outcome<()> {
+        let not_with_script = || Failure::usage(format!("`--{}` cannot be used with a script", self.flag));
+        match self.workloads {
+            NoScript if scope.is_script => Err(not_with_script()
+                .with_hint("the script defines its own model, data and training loop, so set this in the script")),
+            ServerOptimizer if scope.is_script && !scope.has_interval => Err(not_with_script().with_hint(
+                "set it on the script's optimizer; the flag only sets the outer optimizer of `--mode diloco` and \
+                 `--sync-every`",
+            )),
+            Custom if !scope.has_custom_model => Err(local_steps_need_a_script()),
+            _ => Ok(()),
+        }
+    }
+
+    fn is_neutral(&self, value: Option<&str>) -> bool {
+        let (Some(neutral), Some(value)) = (self.neutral, value) else { return false };
+        value == neutral || value.parse::<f64>().is_ok_and(|number| neutral.parse() == Ok(number))
+    }
+}
+
+/// The error for `--sync-every` or `--mode diloco` with a built-in model.
+fn local_steps_need_a_script() -> Failure {
+    Failure::usage("`--sync-every` and `--mode diloco` require a script").with_hint(
+        "add `-- python train.py`, or use `--mode fedavg` to take local steps with a built-in model",
+    )
+}
+
+/// The rules of the flags that the user typed.
+fn typed(config: &RunConfig) -> impl Iterator<Item = &'static Rule> {
+    RULES.iter().filter(|rule| config.given.has(rule.flag))
+}
+
+/// Checks that every flag that the user typed applies to a new run.
+pub(super) fn check(config: &RunConfig) -> Outcome<()> {
+    let scope = Scope::of(config);
+    for rule in typed(config) {
+        if config.stored_plan.is_some() && !scope.is_script && !WITH_STORED_PLAN.contains(&rule.flag) {
+            return Err(Failure::usage(format!("`--{}` cannot be used with `--plan`", rule.flag))
+                .with_hint("the plan already has this setting, so edit the file or use flags only"));
+        }
+        rule.check(scope, config.given.value(rule.flag))?;
+    }
+    if scope.has_interval && !scope.has_custom_model {
+        return Err(local_steps_need_a_script());
+    }
+    Ok(())
+}
+
+fn same_mode(config: &RunConfig, plan: &Plan) -> bool {
+    config.settings.mode.name == ModeName::of(&plan.mode)
+        && (!config.is_diloco || plan.training.interval.is_some())
+}
+
+fn same_scaling(config: &RunConfig, plan: &Plan) -> bool {
+    use Mode::{Async, Fedasync, Fedbuff, Softsync, Ssp};
+    let wanted = config.staleness_scaling();
+    matches!(plan.mode, Async { scaling, .. } | Ssp { scaling, .. } | Softsync { scaling, .. } | Fedbuff { scaling, .. }
+        | Fedasync { scaling, .. } if scaling == wanted)
+}
+
+fn same_model(config: &RunConfig, plan: &Plan) -> bool {
+    match config.workload.has_custom_model() {
+        true => plan.model.name == OWN_MODEL,
+        // Without `--model`, the model came from the run that `--init-from` names.
+        false if config.init_from.is_some() && !config.given.has("model") => true,
+        false => config.settings.data.model == plan.model.name,
+    }
+}
+
+/// The number of clients that `--fraction` refers to. The spare clients of an elastic run do not count.
+fn initial_clients(config: &RunConfig, plan: &Plan) -> u32 {
+    let has_spare =
+        config.settings.federated.clients.is_none() && plan.clients.count == plan.cluster.workers_max();
+    if has_spare && plan.cluster.membership != Membership::Fixed {
+        plan.cluster.workers
+    } else {
+        plan.clients.count
+    }
+}
+
+fn rounds(plan: &Plan, test: impl Fn(&Fedavg) -> bool) -> bool {
+    matches!(&plan.mode, Mode::Fedavg(fedavg) if test(fedavg))
+}
+
+fn same_local<T: PartialEq>(config: &RunConfig, plan: &Plan, field: fn(&LocalWork) -> T) -> bool {
+    plan.mode.local().is_none_or(|local| field(local) == field(&local_work(config)))
+}

@@ -1,0 +1,248 @@
+//! Holds the resolved settings of one run.
+
+use std::ffi::{OsStr, OsString};
+use std::path::{Path, PathBuf};
+
+use windlass_common::codec::Codec;
+use windlass_common::plan::{Checkpoints, Every, LogKeeps, OWN_MODEL, Plan};
+
+use super::model_spec::ModelSpec;
+use crate::args::{
+    FlowerFlags, Given, LearningRate, LogFlag, MembershipFlag, ModeName, SourceFlags, TrainingFlags,
+};
+use crate::error::{Failure, Outcome};
+use crate::run_dir::read_plan;
+use crate::ui::{remark, shell};
+
+/// The number of clients of a Flower app, unless `--clients` is given.
+const FLOWER_CLIENTS: u32 = 10;
+
+/// What the workers of a run execute.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Workload {
+    /// `windlass-worker`, which trains a built-in model.
+    BuiltIn,
+    /// A user's script, which declares its model when it joins.
+    Script { command: Vec<OsString> },
+    /// A user's worker program. Without `model`, it trains a built-in model or that of a stored plan.
+    Executable { program: PathBuf, model: Option<ModelSpec> },
+}
+
+impl Workload {
+    /// The command of a script.
+    pub(crate) fn script(&self) -> Option<&[OsString]> {
+        if let Self::Script { command } = self { Some(command) } else { None }
+    }
+
+    /// The path of a user's worker program.
+    pub(crate) fn program(&self) -> Option<&Path> {
+        if let Self::Executable { program, .. } = self { Some(program) } else { None }
+    }
+
+    /// The arguments that select this workload, with a leading space, for the end of a command line.
+    pub(crate) fn arguments(&self) -> String {
+        match self {
+            Self::BuiltIn => String::new(),
+            Self::Script { command } => command
+                .iter()
+                .fold(" --".to_owned(), |line, word| format!("{line} {}", shell::path(word.as_ref()))),
+            Self::Executable { program, .. } => format!(" --worker-program {}", shell::path(program)),
+        }
+    }
+
+    /// Whether the workload brings its own model.
+    pub(super) fn has_custom_model(&self) -> bool {
+        matches!(self, Self::Script { .. } | Self::Executable { model: Some(_), .. })
+    }
+}
+
+/// Everything that decides the plan of a run.
+#[derive(Clone, Debug)]
+pub(crate) struct RunConfig {
+    pub(crate) workload: Workload,
+    /// The training flags, with presets expanded.
+    pub(crate) settings: TrainingFlags,
+    /// The flags that the user typed.
+    pub(super) given: Given,
+    /// Whether the mode was given as the `diloco` preset.
+    pub(super) is_diloco: bool,
+    pub(super) checkpoints: Checkpoints,
+    pub(super) log: LogKeeps,
+    /// The plan of `--plan`, which takes the place of `settings`.
+    pub(crate) stored_plan: Option<Plan>,
+    /// The model of `--init-from`.
+    pub(crate) init_from: Option<PathBuf>,
+    /// The number of ranks under `windlass join`.
+    pub(super) ranks: Option<u32>,
+    /// How often to evaluate in modes without rounds, unless `--evaluate-every` is given.
+    pub(crate) evaluations_per_epoch: u64,
+}
+
+impl RunConfig {
+    /// Resolves the flags of `train`, `join`, `plan` or `bench`.
+    ///
+    /// # Errors
+    /// If the file of `--plan` is invalid, or the flags name no workload.
+    pub(crate) fn new(flags: &SourceFlags, given: Given) -> Outcome<Self> {
+        let workload = workload(&flags.training, flags.worker_program.as_deref())?;
+        Self::with_workload(workload, flags, given)
+    }
+
+    /// Resolves the flags of `windlass flower`, which runs the app through a script.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub(crate) fn for_flower(flags: &FlowerFlags, given: &Given) -> Outcome<Self> {
+        let source = &flags.train.source;
+        if !source.training.command.is_empty() {
+            return Err(Failure::usage("`windlass flower` takes no command after `--`")
+                .with_hint("run a script with `windlass train -- COMMAND`"));
+        }
+        let clients = source.training.federated.clients.unwrap_or(FLOWER_CLIENTS).to_string();
+        let mut command = vec![python(), "-m".into(), "windlass.flower".into(), flags.app.clone().into()];
+        command.extend(["--clients", &clients, "--run-config", &flags.run_config].map(OsString::from));
+        Self::with_workload(Workload::Script { command }, source, given.filter(|flag| flag != "clients"))
+    }
+
+    fn with_workload(workload: Workload, flags: &SourceFlags, given: Given) -> Outcome<Self> {
+        Ok(Self {
+            checkpoints: Checkpoints { every: flags.checkpoint_every, keep: flags.keep },
+            log: match flags.log {
+                LogFlag::Newest => LogKeeps::Newest,
+                LogFlag::All => LogKeeps::All,
+            },
+            stored_plan: flags.plan.as_deref().map(read_plan).transpose()?,
+            ..Self::without_checkpoints(workload, flags.training.clone(), given)
+        })
+    }
+
+    /// A run that starts over after a failure, as those of `compare` and `reproduce` do.
+    pub(crate) fn without_checkpoints(workload: Workload, mut settings: TrainingFlags, given: Given) -> Self {
+        let is_diloco = settings.mode.name == ModeName::Diloco;
+        if is_diloco {
+            expand_diloco(&mut settings, &given);
+        }
+        if workload.script().is_some() && settings.compression.push_codec == Codec::Factors {
+            remark("note: a script's gradients cannot be sent as factors, so they are sent as bf16");
+            settings.compression.push_codec = Codec::Bf16;
+        }
+        Self {
+            workload,
+            settings,
+            given,
+            is_diloco,
+            checkpoints: Checkpoints::default(),
+            log: LogKeeps::Newest,
+            stored_plan: None,
+            init_from: None,
+            ranks: None,
+            evaluations_per_epoch: 1,
+        }
+    }
+
+    /// Starts the run from the parameters of this model.
+    pub(crate) fn with_init_from(self, init_from: Option<PathBuf>) -> Self {
+        Self { init_from, ..self }
+    }
+
+    /// The number of workers, if `--workers` or `--plan` specifies it.
+    pub(crate) fn specified_workers(&self) -> Option<u32> {
+        let planned = self.stored_plan.as_ref().map(|plan| plan.cluster.workers);
+        planned.or(self.given.has("workers").then_some(self.settings.cluster.workers))
+    }
+
+    /// The most workers that may join, if `--workers-max` or `--plan` specifies it.
+    pub(crate) fn specified_workers_max(&self) -> Option<u32> {
+        let planned = self.stored_plan.as_ref().map(|plan| plan.cluster.workers_max());
+        planned.or(self.settings.cluster.workers_max)
+    }
+
+    /// The number of servers, if `--servers` or `--plan` specifies it.
+    pub(crate) fn specified_servers(&self) -> Option<u32> {
+        self.stored_plan.as_ref().map(|plan| plan.cluster.servers).or(self.settings.cluster.servers)
+    }
+
+    /// Spreads the run over this many ranks, each with one worker and at most one server.
+    ///
+    /// # Errors
+    /// If more servers are specified than there are ranks.
+    pub(crate) fn with_ranks(mut self, ranks: u32) -> Outcome<Self> {
+        if let Some(servers) = self.specified_servers().filter(|&servers| servers > ranks) {
+            return Err(Failure::usage(format!("the run has {servers} servers but only {ranks} ranks"))
+                .with_hint(format!(
+                    "each rank hosts at most one server, so use `--servers {ranks}` or fewer"
+                )));
+        }
+        (self.ranks, self.settings.cluster.workers) = (Some(ranks), ranks);
+        Ok(self)
+    }
+
+    /// The default name of the run, without its number.
+    pub(crate) fn base_name(&self) -> String {
+        if let Some(plan) = &self.stored_plan {
+            return plan.name.clone();
+        }
+        let model = match &self.workload {
+            Workload::Script { command } => script_name(command),
+            Workload::Executable { model: Some(_), .. } => OWN_MODEL.to_owned(),
+            _ => self
+                .settings
+                .data
+                .model
+                .chars()
+                .take(100)
+                .map(|c| if is_plain(c) { c } else { '-' })
+                .collect(),
+        };
+        format!("{model}-{}", self.settings.mode.name)
+    }
+}
+
+/// The workload that the flags describe.
+pub(super) fn workload(flags: &TrainingFlags, program: Option<&Path>) -> Outcome<Workload> {
+    let variables = flags.custom.variables.clone();
+    let model =
+        flags.custom.examples.map(|examples| ModelSpec { variables, examples, ..ModelSpec::default() });
+    match program {
+        _ if !flags.command.is_empty() => Ok(Workload::Script { command: flags.command.clone() }),
+        Some(program) => Ok(Workload::Executable { program: program.to_owned(), model }),
+        None if model.is_some() => Err(Failure::usage("`--variable` requires `--worker-program`")),
+        None => Ok(Workload::BuiltIn),
+    }
+}
+
+/// Replaces `--mode diloco` with the settings that it stands for, except those that the user typed.
+fn expand_diloco(settings: &mut TrainingFlags, given: &Given) {
+    settings.mode.name = ModeName::Sync;
+    settings.mode.sync_every.get_or_insert(Every::Steps(100));
+    settings.optimization.lr.get_or_insert(LearningRate::Value(0.7));
+    if !given.has("membership") {
+        settings.cluster.membership = MembershipFlag::Elastic;
+    }
+    if !given.has("optimizer") {
+        settings.optimization.optimizer = "nesterov".parse().expect("the optimizer exists");
+    }
+    let codecs = &mut settings.compression;
+    for (flag, codec) in [("push-codec", &mut codecs.push_codec), ("pull-codec", &mut codecs.pull_codec)] {
+        if !given.has(flag) {
+            *codec = "int8".parse().expect("the codec exists");
+        }
+    }
+}
+
+/// A name for the runs of a command: its first argument that is a file or directory, or else its program.
+pub(crate) fn script_name(command: &[OsString]) -> String {
+    let word = command.iter().skip(1).find(|word| Path::new(word).exists()).or(command.first());
+    let stem = word.and_then(|word| Path::new(word).file_stem()).and_then(OsStr::to_str).unwrap_or("script");
+    stem.chars().take(100).map(|c| if c.is_ascii_alphanumeric() || c == '_' { c } else { '-' }).collect()
+}
+
+fn is_plain(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '.'
+}
+
+/// The Python that this program was installed with, or else the one on `PATH`.
+fn python() -> OsString {
+    let sibling = std::env::current_exe().ok().map(|program| program.with_file_name("python"));
+    sibling.filter(|python| python.exists()).map_or_else(|| "python3".into(), OsString::from)
+}

@@ -1,0 +1,87 @@
+//! Describes a process before its start and after its exit.
+
+use std::ffi::OsString;
+use std::os::unix::process::ExitStatusExt;
+use std::path::PathBuf;
+use std::process::ExitStatus;
+
+use rustix::process::Signal;
+use windlass_transport::Role;
+
+/// A program with its arguments.
+#[derive(Clone, Debug)]
+pub(crate) struct Program {
+    pub(crate) file: PathBuf,
+    pub(crate) arguments: Vec<OsString>,
+    /// Variables to set in addition to the launcher's own.
+    pub(crate) environment: Vec<(OsString, OsString)>,
+    /// Whether its output goes to the terminal as well as to its log.
+    pub(crate) echoes_output: bool,
+}
+
+/// The exit of a process.
+#[derive(Debug)]
+pub(crate) struct Exited {
+    pub(crate) role: Role,
+    pub(crate) pid: u32,
+    pub(crate) status: ExitStatus,
+    /// The end of its log, unless that has already been echoed.
+    pub(crate) last_lines: Vec<String>,
+}
+
+impl Exited {
+    /// How the process ended, such as "exited with code 3".
+    pub(crate) fn how(&self) -> String {
+        let names = [
+            (Signal::HUP, "SIGHUP"),
+            (Signal::INT, "SIGINT"),
+            (Signal::ILL, "SIGILL"),
+            (Signal::ABORT, "SIGABRT"),
+            (Signal::BUS, "SIGBUS"),
+            (Signal::FPE, "SIGFPE"),
+            (Signal::KILL, "SIGKILL"),
+            (Signal::SEGV, "SIGSEGV"),
+            (Signal::TERM, "SIGTERM"),
+        ];
+        match (self.status.code(), self.status.signal()) {
+            (Some(code), _) => format!("exited with code {code}"),
+            (None, Some(number)) => match names.iter().find(|(signal, _)| signal.as_raw() == number) {
+                Some((_, name)) => format!("was killed by signal {number} ({name})"),
+                None => format!("was killed by signal {number}"),
+            },
+            (None, None) => "exited".to_owned(),
+        }
+    }
+
+    /// Which process ended, and how.
+    pub(crate) fn message(&self) -> String {
+        format!("{} {}", name_of(self.role), self.how())
+    }
+}
+
+/// The name of a process in messages.
+pub(super) fn name_of(role: Role) -> String {
+    match role {
+        Role::Server(id) => id.to_string(),
+        Role::Worker(id) => id.to_string(),
+        Role::Observer => "the script's evaluator".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use windlass_common::ids::ServerId;
+
+    use super::*;
+
+    #[test]
+    fn exit_codes_and_signals_are_described() {
+        let message = |raw| {
+            let (role, status) = (Role::Server(ServerId(0)), ExitStatus::from_raw(raw));
+            Exited { role, pid: 1, status, last_lines: Vec::new() }.message()
+        };
+        assert_eq!(message(5 << 8), "server 0 exited with code 5");
+        assert_eq!(message(9), "server 0 was killed by signal 9 (SIGKILL)");
+        assert_eq!(message(40), "server 0 was killed by signal 40");
+    }
+}

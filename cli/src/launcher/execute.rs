@@ -1,0 +1,117 @@
+//! Takes a prepared run through training to its final summary.
+
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use windlass_common::exit::{Exit, FailureKind};
+use windlass_common::ids::ServerId;
+use windlass_common::plan::Plan;
+use windlass_common::records::{LauncherSummary, Summary};
+use windlass_transport::{Identity, Role};
+
+use super::cpu_steal::Ticks;
+use super::finish;
+use super::identities::Identities;
+use super::prepare::PreparedRun;
+use super::processes::Processes;
+use super::rendezvous::NodeSpec;
+use super::signals::Interrupts;
+use super::supervisor::{RunOutcome, Supervisor, until};
+use crate::config::{RunConfig, lower_lr_flag};
+use crate::error::{Failure, Outcome};
+use crate::evaluation::evaluator::EvalBackend;
+use crate::ui::shell;
+
+impl PreparedRun {
+    /// Trains, evaluates the final model, and completes `summary.json`.
+    ///
+    /// # Errors
+    /// If the run fails or is interrupted. The hint says how to resume it, if that is possible.
+    pub(crate) async fn execute(self, interrupts: &mut Interrupts) -> Outcome<Summary> {
+        let Self { planned, directory, config, options, programs, script, checkpoints, resumed, .. } = self;
+        let (plan, ticks) = (&planned.plan, Ticks::now());
+        finish::write_clients_file(&planned, &directory);
+        let (node_spec, observer) = match &options.node {
+            Some(node) => node.lead(plan, &directory)?,
+            None => single_node(plan)?,
+        };
+        let backend: Option<Arc<dyn EvalBackend>> = match &script {
+            Some(script) => script.evaluator().map(|evaluator| Arc::new(evaluator) as _),
+            None => planned.scorer.clone().map(|scorer| scorer as _),
+        };
+        let processes = Processes::new(node_spec, &directory, programs, script, checkpoints, &options)?;
+        let mut supervisor = Supervisor::new(plan.clone(), processes, observer, backend, &options, resumed);
+
+        let result = tokio::select! {
+            result = supervisor.run(interrupts) => result,
+            () = until(options.time_limit.map(|limit| Instant::now() + limit)) => {
+                Err(Failure::new(Exit::Run, "the run reached its time limit").with_kind(FailureKind::TimedOut))
+            }
+        };
+        if let Some(node) = options.node.as_ref().filter(|_| supervisor.has_reached_target()) {
+            node.announce_target(&directory)?;
+        }
+        let outcome = supervisor.shut_down(interrupts).await;
+        let measured = LauncherSummary {
+            stolen_cpu_share: ticks.and_then(|before| Ticks::now()?.stolen_fraction_since(before)),
+            restarts: outcome.restarts.of_workers(plan.cluster.workers),
+            restarts_servers: outcome.restarts.of_servers(plan.cluster.servers),
+            evaluations: outcome.evaluations.clone(),
+            ..LauncherSummary::default()
+        };
+        if let Err(failure) = result {
+            let mut failure = finish::record_failure(failure, plan, &directory, &outcome, measured, &options);
+            let is_joined = options.node.is_some();
+            failure.hint =
+                resume_hint(&failure, &config, plan, &directory, &outcome, is_joined).or(failure.hint);
+            return Err(failure);
+        }
+        let is_script = config.workload.script().is_some();
+        interrupts
+            .run_blocking(move || {
+                finish::record_success(&planned, &directory, outcome, measured, &options, is_script)
+            })
+            .await
+    }
+}
+
+/// All processes of a run on this machine, and the identity that observes it.
+fn single_node(plan: &Plan) -> Outcome<(NodeSpec, Identity)> {
+    let cluster = &plan.cluster;
+    let (identities, observer) = Identities::temporary(&plan.name, cluster.servers, cluster.workers_max())?;
+    let servers = (0..cluster.servers).map(|n| Role::Server(ServerId(n)));
+    let spec = NodeSpec {
+        roles: servers.chain(cluster.worker_ids().map(Role::Worker)).collect(),
+        identities,
+        listen: (Ipv4Addr::LOCALHOST, 0).into(),
+        host: None,
+        coordinator: String::new(),
+        data: Some(plan.data.path.clone()),
+    };
+    Ok((spec, observer))
+}
+
+/// How to resume a run, unless it would fail in the same way.
+fn resume_hint(
+    failure: &Failure,
+    config: &RunConfig,
+    plan: &Plan,
+    directory: &Path,
+    outcome: &RunOutcome,
+    is_joined: bool,
+) -> Option<String> {
+    let (run, workload) = (shell::path(directory), config.workload.arguments());
+    if failure.kind == Some(FailureKind::Diverged) {
+        // A script sets its own learning rate.
+        let can_lower = !is_joined && config.workload.script().is_none();
+        return can_lower.then(|| {
+            format!("resume with: windlass train --resume {run} {}{workload}", lower_lr_flag(plan))
+        });
+    }
+    outcome.can_resume.then(|| match is_joined {
+        true => "to resume, run the same command again on every node".to_owned(),
+        false => format!("resume with: windlass train --resume {run}{workload}"),
+    })
+}

@@ -1,0 +1,101 @@
+//! Runs one experiment of a series, or reuses its result from an earlier invocation.
+
+mod cache;
+mod result;
+
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use windlass_common::exit::{Exit, FailureKind};
+use windlass_report::Outcome as RunStatus;
+
+use super::options::{LaunchOptions, Start};
+use super::prepare::prepare;
+use super::signals::Interrupts;
+use crate::config::{Planned, RunConfig};
+use crate::error::{Failure, Outcome};
+use crate::run_dir::{PLAN_FILE, read_plan, summary};
+use cache::{Key, Lookup};
+pub(crate) use result::{ExperimentResult, failed_run};
+
+/// How many times a worker that dies is restarted.
+const RESTARTS: u32 = 2;
+/// How long each process tries to reach the coordinator.
+const CONNECT_TIMEOUT_S: u64 = 20;
+
+/// One run of `compare` or `reproduce`.
+#[derive(Debug)]
+pub(crate) struct Experiment {
+    /// The run directory. If it holds a finished run with other settings, a number is appended.
+    pub(crate) directory: PathBuf,
+    pub(crate) config: RunConfig,
+    /// The test accuracy at which the run stops early.
+    pub(crate) stop_at: Option<f64>,
+    pub(crate) time_limit: Duration,
+}
+
+impl Experiment {
+    /// Runs the experiment, unless a run with the same settings, data and script has already finished.
+    ///
+    /// # Errors
+    /// If the run cannot start, or on an interruption. A run that diverges, fails or times out is a result.
+    pub(crate) async fn run(&self, interrupts: &mut Interrupts) -> Outcome<ExperimentResult> {
+        // A script is not started just to look up its result, so its plan is not known yet.
+        let (key, planned) = match self.config.workload.script() {
+            Some(command) => (Key::for_script(self.config.script_key()?, command), None),
+            None => {
+                let config = self.config.clone();
+                let planned = interrupts.run_blocking(move || config.plan("any", None)).await?;
+                (Key::Plan(Box::new(planned.plan.clone())), Some(planned))
+            }
+        };
+        let directory = match cache::look_up(&self.directory, &key, self.time_limit).await? {
+            Lookup::Free(directory) => directory,
+            Lookup::Finished(directory, status) => {
+                let planned = Planned {
+                    plan: read_plan(&directory.join(PLAN_FILE))?,
+                    scorer: planned.and_then(|p| p.scorer),
+                };
+                let summary = summary::read(&directory)?.unwrap_or_default();
+                return Ok(ExperimentResult { planned, summary, status, is_cached: true });
+            }
+        };
+        let start = match planned {
+            Some(planned) => Start::Planned { planned: Box::new(planned), directory: directory.clone() },
+            None => Start::New { name: None, directory: Some(directory.clone()) },
+        };
+        let run = prepare(&self.config, start, self.options(), interrupts).await?;
+        if run.model_spec.as_ref().is_some_and(|script| !script.evaluates) {
+            return Err(Failure::usage("`compare` requires an evaluation function")
+                .with_hint("pass `evaluate=` to `join()`"));
+        }
+        let sources = cache::hash_files(run.model_spec.iter().flat_map(|script| script.sources.clone()));
+        let planned = run.planned.clone();
+        let status = match run.execute(interrupts).await {
+            Ok(_) => RunStatus::Completed,
+            Err(failure) if failure.exit == Exit::Interrupted => return Err(failure),
+            Err(failure) => match failure.kind {
+                Some(FailureKind::TimedOut) => RunStatus::TimedOut { after_s: self.time_limit.as_secs() },
+                Some(FailureKind::Diverged) => RunStatus::Diverged { reason: failure.message() },
+                None => RunStatus::Failed { reason: failure.message() },
+            },
+        };
+        cache::store(&directory, key, sources, &status)?;
+        let summary = summary::read(&directory)?.unwrap_or_default();
+        Ok(ExperimentResult { planned, summary, status, is_cached: false })
+    }
+
+    fn options(&self) -> LaunchOptions {
+        LaunchOptions {
+            checkpoints: None,
+            restarts: RESTARTS,
+            connect_timeout_s: CONNECT_TIMEOUT_S,
+            target: self.stop_at,
+            time_limit: Some(self.time_limit),
+            quiet: true,
+            json: false,
+            started: SystemTime::now(),
+            node: None,
+        }
+    }
+}

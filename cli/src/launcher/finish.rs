@@ -1,0 +1,184 @@
+//! Completes the run directory after the processes have exited.
+
+use std::io::ErrorKind;
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
+
+use windlass_common::exit::Exit;
+use windlass_common::plan::Plan;
+use windlass_common::records::{Evaluation, LauncherSummary, Metrics, Spread, Summary};
+use windlass_worker::models::Score;
+
+use super::options::LaunchOptions;
+use super::supervisor::RunOutcome;
+use super::{json_lines, limit};
+use crate::config::Planned;
+use crate::error::{Failure, OrExit, Outcome};
+use crate::evaluation::evaluator::{LastEvaluation, metrics_of};
+use crate::evaluation::scorer::all_cores;
+use crate::run_dir::clients_file::{self, ClientsFile, LISTED_MAX};
+use crate::run_dir::metrics::MetricsWriter;
+use crate::run_dir::{BEST_FILE, CHECKPOINTS, LOGS, MODEL_FILE, model_file, summary};
+use crate::ui::{remark, shell};
+
+/// Describes the clients of a federated run for the dashboard, which does not load the data.
+pub(super) fn write_clients_file(planned: &Planned, directory: &Path) {
+    let Some(scorer) = planned.scorer.as_ref().filter(|_| planned.plan.mode.local().is_some()) else {
+        return;
+    };
+    let Some(split) = scorer.split() else { return };
+    let names = scorer.train().groups().into_iter().flat_map(|groups| &groups.names);
+    let rows = split.table.rows().map(|row| row.iter().copied().map(u64::from).collect());
+    let file = ClientsFile {
+        names: names.take(LISTED_MAX).cloned().collect(),
+        class_counts: rows.take(LISTED_MAX).collect(),
+    };
+    clients_file::write(directory, &file);
+}
+
+/// Evaluates the final model, saves the best one if that is another, and completes the summary.
+pub(super) fn record_success(
+    planned: &Planned,
+    directory: &Path,
+    outcome: RunOutcome,
+    measured: LauncherSummary,
+    options: &LaunchOptions,
+    is_script: bool,
+) -> Outcome<Summary> {
+    let plan = &planned.plan;
+    if outcome.reached_target {
+        export_latest_checkpoint(directory, plan)?;
+    }
+    let parameters = model_file::load(&directory.join(MODEL_FILE), plan)?;
+    let mut summary = summary::read(directory)?.ok_or_else(|| {
+        Failure::new(Exit::Run, format!("server 0 left no summary in {}", directory.display()))
+    })?;
+    add_launcher_fields(&mut summary, measured, options);
+    if let Some(metrics) = final_metrics(planned, &parameters, outcome.last)? {
+        let last_at_us = summary.launcher.evaluations.last().map_or(0, |last| last.at_us);
+        let result = Evaluation {
+            pushes: summary.pushes,
+            at_us: last_at_us.max(summary.last_step_us),
+            ..Evaluation::new(plan, summary.examples, summary.steps, metrics)
+        };
+        let launcher = &mut summary.launcher;
+        (launcher.test_accuracy, launcher.test_loss) = (result.metrics.accuracy, result.metrics.loss);
+        if let Some(scorer) = &planned.scorer {
+            let scores = scorer.score_clients(&parameters).or_exit(Exit::System)?;
+            launcher.client_accuracy =
+                scores.iter().map(|score| score.as_ref().map(Score::accuracy)).collect();
+            launcher.client_accuracy_spread =
+                Spread::of(launcher.client_accuracy.iter().flatten().copied().collect());
+        }
+        let best_file = directory.join(BEST_FILE);
+        match (launcher.evaluations.iter().any(|earlier| earlier.is_better_than(&result)), outcome.best) {
+            (false, _) if best_file.exists() => std::fs::remove_file(&best_file)
+                .or_fail(Exit::System, format!("could not remove {}", best_file.display()))?,
+            (true, Some(best)) => model_file::write(&best_file, plan, &best)?,
+            _ => {}
+        }
+        // The final model is always the last evaluation, even if it falls between two evaluation points.
+        if launcher.evaluations.last().is_none_or(|last| last.examples < result.examples) {
+            json_lines::print_evaluation(&result, options)?;
+            MetricsWriter::new(directory, plan).add_evaluation(&result);
+            launcher.evaluations.push(result);
+        }
+    }
+    summary.launcher.limit = limit::of_run(plan, &summary);
+    if is_script {
+        // The plan holds only a placeholder.
+        summary.batch = None;
+    }
+    if outcome.reached_target {
+        (summary.completed, summary.reason) = (true, "the target accuracy is reached".into());
+    }
+    write_summary_when_there_is_space(directory, &summary)?;
+    Ok(summary)
+}
+
+/// Saves the best model and the reason for the failure, and adds where to find them to the error.
+pub(super) fn record_failure(
+    mut failure: Failure,
+    plan: &Plan,
+    directory: &Path,
+    outcome: &RunOutcome,
+    measured: LauncherSummary,
+    options: &LaunchOptions,
+) -> Failure {
+    let recorded = summary::read(directory).and_then(|summary| {
+        let Some(mut summary) = summary else { return Ok(()) };
+        add_launcher_fields(&mut summary, measured, options);
+        // Server 0 knows the kind even if its exit was noticed before its last message.
+        failure.kind = failure.kind.or(summary.failure_kind.filter(|_| failure.exit == Exit::Run));
+        (summary.completed, summary.reason, summary.failure_kind) = (false, failure.message(), failure.kind);
+        summary::write(directory, &summary)
+    });
+    failure.details.extend(recorded.err().map(|second| second.message()));
+    if failure.exit != Exit::Interrupted {
+        failure
+            .details
+            .push(format!("the logs of all processes are in {}", shell::path(&directory.join(LOGS))));
+    }
+    if let Some(best) = &outcome.best {
+        let file = directory.join(BEST_FILE);
+        failure.details.push(match model_file::write(&file, plan, best) {
+            Ok(()) => format!("the best model so far is in {}", shell::path(&file)),
+            Err(second) => second.message(),
+        });
+    }
+    failure
+}
+
+fn add_launcher_fields(summary: &mut Summary, measured: LauncherSummary, options: &LaunchOptions) {
+    let first_step = summary.first_step_us.map(|us| UNIX_EPOCH + Duration::from_micros(us));
+    // The first step of a resumed run precedes this launch.
+    let startup = first_step.and_then(|first_step| first_step.duration_since(options.started).ok());
+    summary.launcher =
+        LauncherSummary { launch_to_first_step_s: startup.map(|time| time.as_secs_f64()), ..measured };
+}
+
+fn final_metrics(
+    planned: &Planned,
+    parameters: &[f32],
+    last: Option<LastEvaluation>,
+) -> Outcome<Option<Metrics>> {
+    // Bits are compared, because NaN is not equal to itself.
+    let bits = bytemuck::cast_slice::<f32, u32>;
+    match (last, &planned.scorer) {
+        (Some(last), _) if bits(&last.parameters) == bits(parameters) => Ok(Some(last.metrics)),
+        (_, Some(scorer)) => {
+            Ok(Some(metrics_of(&scorer.score(parameters, all_cores()).or_exit(Exit::System)?)))
+        }
+        (_, None) => Ok(None),
+    }
+}
+
+/// Makes the latest checkpoint the final model of a run that stopped at its target.
+fn export_latest_checkpoint(directory: &Path, plan: &Plan) -> Outcome<()> {
+    let default = || directory.join(CHECKPOINTS).display().to_string();
+    let location = windlass_ps::checkpoint_location(directory).unwrap_or_else(default);
+    let store = windlass_checkpoint::open(&location).or_exit(Exit::Input)?;
+    let (latest, _) = windlass_checkpoint::newest(&store).or_exit(Exit::Input)?;
+    let latest =
+        latest.ok_or_else(|| Failure::new(Exit::Input, format!("{location} has no valid checkpoint")))?;
+    let shapes =
+        plan.model.variables.iter().map(|variable| (variable.name.as_str(), variable.shape.as_slice()));
+    windlass_checkpoint::export(&latest, shapes, &plan.result_schema(), &directory.join(MODEL_FILE))
+        .or_exit(Exit::System)
+}
+
+/// The model is already saved, so a full disk is no reason to lose metrics that took long to compute.
+fn write_summary_when_there_is_space(directory: &Path, summary: &Summary) -> Outcome<()> {
+    let mut has_warned = false;
+    while let Err(failure) = summary::write(directory, summary) {
+        let mut causes = failure.error.chain().filter_map(|cause| cause.downcast_ref::<std::io::Error>());
+        if !causes.any(|cause| matches!(cause.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)) {
+            return Err(failure);
+        }
+        if !std::mem::replace(&mut has_warned, true) {
+            remark(&format!("warning: {}; retrying until there is space", failure.message()));
+        }
+        std::thread::sleep(Duration::from_secs(1));
+    }
+    Ok(())
+}

@@ -1,0 +1,161 @@
+//! Runs the processes of a rank other than 0, until the run ends.
+
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+use windlass_common::exit::Exit;
+use windlass_common::plan::Plan;
+
+use super::children::Exited;
+use super::exit_policy::{ExitAction, ExitContext, on_exit};
+use super::options::LaunchOptions;
+use super::processes::Processes;
+use super::programs::Programs;
+use super::rendezvous::shared::{self, POLL_INTERVAL};
+use super::rendezvous::{Node, hostname};
+use super::script::ScriptWorkers;
+use super::signals::Interrupts;
+use super::supervisor::until;
+use crate::config::RunConfig;
+use crate::error::{Failure, OrExit, Outcome, interrupted};
+use crate::run_dir::{LOGS, PLAN_FILE, read_plan};
+use crate::ui::remark;
+
+/// How long processes get to exit after SIGTERM. They wait for the coordinator, which may first save a checkpoint.
+const GRACE_PERIOD: Duration = Duration::from_secs(20);
+/// How long processes get to exit on their own after a complete run.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long server 0 may take to record why the run failed.
+const SUMMARY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long rank 0 may take to write the final model. If it dies in that time, no other rank notices.
+const RESULT_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Starts this rank's worker, and its server if it has one, and restarts them until the run ends.
+///
+/// # Errors
+/// If the flags are invalid, this rank or the run fails, or on an interruption.
+pub(crate) async fn follow(
+    config: &RunConfig,
+    directory: &Path,
+    node: &Node,
+    options: &LaunchOptions,
+    interrupts: &mut Interrupts,
+) -> Outcome<()> {
+    let directory = std::path::absolute(directory).or_fail(Exit::Usage, "invalid run directory")?;
+    let mut processes = set_up(config, &directory, node, options, interrupts).await?;
+    let shared = node.shares_directory().then_some(&*directory);
+    let launch_id = node.rank.launch_id.as_deref();
+    let result = tokio::select! {
+        result = supervise(&mut processes, shared) => result,
+        () = interrupts.next() => Err(interrupted()),
+        result = shared::wait_for_summary(&directory), if shared.is_some() => result,
+        failure = shared::wait_for_failure(&directory, launch_id), if shared.is_some() => Err(failure),
+    };
+    // To stop at the target, rank 0 interrupts its server, which looks like a failure from here.
+    let result =
+        result.or_else(
+            |failure| if shared.is_some_and(shared::has_reached_target) { Ok(()) } else { Err(failure) },
+        );
+    if result.is_ok() {
+        processes.children.wait_all(EXIT_TIMEOUT).await;
+    }
+    if let Some(names) = processes.children.terminate(GRACE_PERIOD, interrupts.next()).await {
+        remark(&format!("killed {names}, which did not exit after SIGTERM"));
+    }
+    let Err(mut failure) = result else { return Ok(()) };
+    // Server 0 writes the summary while it tells the others, so it may not be there yet.
+    let deadline = Instant::now() + SUMMARY_TIMEOUT;
+    while shared.is_some() && failure.exit == Exit::Run && Instant::now() < deadline {
+        sleep(POLL_INTERVAL).await;
+        failure = shared::mark_if_permanent(failure, &directory);
+    }
+    Err(failure)
+}
+
+/// Checks the flags, waits for rank 0 if the directory is shared, and works out which processes run here.
+async fn set_up(
+    config: &RunConfig,
+    directory: &Path,
+    node: &Node,
+    options: &LaunchOptions,
+    interrupts: &mut Interrupts,
+) -> Outcome<Processes> {
+    let programs = Programs::find(config.workload.program())?;
+    // Rank 0 makes the same checks. If they fail, there is no run to wait for.
+    let mut plan = expected_plan(config, directory, interrupts).await?;
+    if node.shares_directory() {
+        let within = Duration::from_secs(options.connect_timeout_s);
+        tokio::select! {
+            ready = shared::wait_for_identity(directory, &node.rank, within) => ready?,
+            failure = shared::wait_for_failure(directory, node.rank.launch_id.as_deref()) => return Err(failure),
+            () = interrupts.next() => return Err(interrupted()),
+        }
+        plan = config.resumed_draft(&read_plan(&directory.join(PLAN_FILE))?)?;
+    } else {
+        remark(&format!("the logs of this node are in {}:{}", hostname(), directory.join(LOGS).display()));
+    }
+    let mut script = None;
+    if let Some(command) = config.workload.script() {
+        let workers = script.insert(ScriptWorkers::new(command, &plan, directory, Some(node))?);
+        // Without the plan, only the size of the model tells whether this rank hosts a server.
+        let may_host_server = config.specified_servers().is_none() && node.rank.rank < plan.cluster.servers;
+        if may_host_server && !node.shares_directory() {
+            plan.cluster.servers = config.servers_for(&workers.declare(interrupts).await?.spec.variables);
+        }
+    }
+    let mut spec = node.spec(directory, plan.cluster.servers)?;
+    spec.data = config.data_path()?;
+    Processes::new(spec, directory, programs, script, None, options)
+}
+
+/// The plan as far as this rank can work it out alone.
+async fn expected_plan(config: &RunConfig, directory: &Path, interrupts: &mut Interrupts) -> Outcome<Plan> {
+    let file = directory.join(PLAN_FILE);
+    if file.exists() {
+        return config.resumed_draft(&read_plan(&file)?);
+    }
+    // Only rank 0 needs to have the file of `--init-from`.
+    if config.workload.script().is_some() || config.init_from.is_some() {
+        return config.draft("run");
+    }
+    let config = config.clone();
+    interrupts.run_blocking(move || Ok(config.plan("run", None)?.plan)).await
+}
+
+/// Returns when the processes are no longer needed.
+async fn supervise(processes: &mut Processes, shared: Option<&Path>) -> Outcome<()> {
+    loop {
+        for role in processes.roles() {
+            processes.start(role)?;
+        }
+        while !processes.children.is_empty() || processes.restarts.next_due().is_some() {
+            tokio::select! {
+                exited = processes.children.next_exit() => handle_exit(exited, processes)?,
+                () = until(processes.restarts.next_due()) => drop(processes.start_due()?),
+            }
+        }
+        // If a server is lost now, the run rolls back and needs this rank again.
+        let Some(directory) = shared else { return Ok(()) };
+        if timeout(RESULT_TIMEOUT, shared::wait_for_rollback(directory)).await.is_err() {
+            return Ok(());
+        }
+    }
+}
+
+fn handle_exit(exited: Exited, processes: &mut Processes) -> Outcome<()> {
+    let context =
+        ExitContext { is_follower: true, is_script: processes.script.is_some(), ..ExitContext::default() };
+    match on_exit(exited.role, exited.status, context) {
+        ExitAction::Fail(Exit::Interrupted) => Err(interrupted().with_details(vec![exited.message()])),
+        ExitAction::Fail(exit) => Err(Failure::new(exit, exited.message()).with_details(exited.last_lines)),
+        ExitAction::Restart => match processes.restart(&exited)? {
+            Some(notice) => {
+                remark(&notice);
+                Ok(())
+            }
+            None => Err(processes.out_of_restarts(exited)),
+        },
+        ExitAction::Ignore | ExitAction::Report | ExitAction::Complete | ExitAction::Wait => Ok(()),
+    }
+}

@@ -1,0 +1,78 @@
+//! Gives the servers the parameters that a run starts from, in the form of a checkpoint.
+
+use std::path::Path;
+
+use windlass_common::exit::Exit;
+use windlass_common::ids::{Examples, Step};
+use windlass_common::plan::Plan;
+use windlass_common::records::Summary;
+use windlass_ps::{Progress, begin_with};
+
+use crate::error::{Failure, OrExit, Outcome};
+use crate::run_dir::{CHECKPOINTS, MODEL_FILE, model_file};
+use crate::ui::format::grouped;
+
+/// The earlier result of a finished run that has been extended.
+const PREVIOUS_MODEL_FILE: &str = "model-before.safetensors";
+
+/// Loads a saved model, and converts it to the scaled features that the run trains on.
+pub(super) fn load(file: &Path, plan: &Plan) -> Outcome<Vec<f32>> {
+    let mut parameters = model_file::load(file, plan)?;
+    plan.result_schema().begin(&plan.model.variables, &mut parameters);
+    Ok(parameters)
+}
+
+/// Makes a new run start from these parameters.
+pub(super) fn start_with(
+    parameters: &[f32],
+    directory: &Path,
+    checkpoints: Option<&str>,
+    plan: &Plan,
+) -> Outcome<()> {
+    write(parameters, directory, checkpoints, plan, Progress::default())
+}
+
+/// Makes a finished run continue from its result, which is preserved under another name.
+///
+/// # Errors
+/// If `plan` asks for no more training than the run has done.
+pub(super) fn extend_finished_run(
+    directory: &Path,
+    checkpoints: Option<&str>,
+    plan: &Plan,
+    summary: &Summary,
+) -> Outcome<()> {
+    let &Summary { examples, steps, steps_abandoned: abandoned, rounds, .. } = summary;
+    if plan.goal().position(Step(rounds), Examples(examples)) >= plan.goal().total() {
+        let (done, unit) =
+            if rounds > 0 { (rounds as f64, "rounds") } else { (plan.training.passes, "epochs") };
+        let (run, examples) = (directory.display(), grouped(examples));
+        return Err(Failure::usage(format!(
+            "the run in {run} has already finished {done} {unit} ({examples} examples)"
+        ))
+        .with_hint(format!("to train longer, pass a larger total, such as `--{unit} {}`", 2.0 * done)));
+    }
+    let (result, previous) = (directory.join(MODEL_FILE), directory.join(PREVIOUS_MODEL_FILE));
+    write(
+        &load(&result, plan)?,
+        directory,
+        checkpoints,
+        plan,
+        Progress { examples, steps, abandoned, rounds },
+    )?;
+    std::fs::rename(&result, &previous)
+        .and_then(|()| windlass_checkpoint::sync_parent(&previous))
+        .or_fail(Exit::System, format!("could not write {}", previous.display()))
+}
+
+fn write(
+    parameters: &[f32],
+    directory: &Path,
+    checkpoints: Option<&str>,
+    plan: &Plan,
+    progress: Progress,
+) -> Outcome<()> {
+    let default = directory.join(CHECKPOINTS).display().to_string();
+    begin_with(directory, checkpoints.unwrap_or(&default), plan, parameters, progress)
+        .or_fail(Exit::System, "could not write the initial parameters for the servers")
+}

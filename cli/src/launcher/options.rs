@@ -1,0 +1,57 @@
+//! Describes how a run is launched, as opposed to what it trains.
+
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use super::rendezvous::Node;
+use crate::args::TrainFlags;
+use crate::config::Planned;
+
+/// Where a run starts from.
+#[derive(Debug)]
+pub(crate) enum Start {
+    /// A new run. Its name and directory default to each other, or to a numbered name under `runs/`.
+    New { name: Option<String>, directory: Option<PathBuf> },
+    /// A new run of a built-in model that the caller has already planned, which saves loading the data again.
+    Planned { planned: Box<Planned>, directory: PathBuf },
+    /// The run in this directory resumes.
+    Resume(PathBuf),
+}
+
+/// The settings of the launcher.
+#[derive(Clone, Debug)]
+pub(crate) struct LaunchOptions {
+    /// Where to store checkpoints, if not in the run directory.
+    pub(crate) checkpoints: Option<String>,
+    /// How many times each process may be restarted.
+    pub(crate) restarts: u32,
+    /// How long each process tries to reach the coordinator.
+    pub(crate) connect_timeout_s: u64,
+    /// The test accuracy at which the run stops.
+    pub(crate) target: Option<f64>,
+    pub(crate) time_limit: Option<Duration>,
+    pub(crate) quiet: bool,
+    /// Whether to print each evaluation as a line of JSON.
+    pub(crate) json: bool,
+    /// When the launch began. Reported times count from here.
+    pub(crate) started: SystemTime,
+    /// This process's place in a run on several nodes.
+    pub(crate) node: Option<Node>,
+}
+
+impl LaunchOptions {
+    /// The options of a run on this machine.
+    pub(crate) fn from_flags(flags: &TrainFlags, started: SystemTime) -> Self {
+        Self {
+            checkpoints: flags.checkpoints.clone(),
+            restarts: flags.restarts,
+            connect_timeout_s: flags.connect_timeout,
+            target: flags.target,
+            time_limit: None,
+            quiet: flags.quiet,
+            json: flags.json,
+            started,
+            node: None,
+        }
+    }
+}

@@ -1,0 +1,241 @@
+//! Makes the plan and the directory of a new or resumed run, before any server starts.
+
+use std::path::{Path, PathBuf};
+
+use windlass_common::exit::Exit;
+use windlass_common::records::Evaluation;
+
+use super::initial_state;
+use super::options::{LaunchOptions, Start};
+use super::programs::Programs;
+use super::script::{Declared, ScriptWorkers};
+use super::signals::Interrupts;
+use crate::config::{ModelSpec, Planned, RunConfig};
+use crate::error::{Failure, OrExit, Outcome, interrupted};
+use crate::run_dir::{
+    self, CHECKPOINTS, DECISIONS_FILE, MODEL_FILE, PLAN_FILE, RunLocation, discovery, summary,
+};
+
+/// A run that is ready for its servers. The workers of a script are already running.
+pub(crate) struct PreparedRun {
+    pub(crate) planned: Planned,
+    pub(crate) directory: PathBuf,
+    /// What the script has declared, if the workload is one.
+    pub(super) model_spec: Option<ModelSpec>,
+    pub(super) config: RunConfig,
+    pub(super) options: LaunchOptions,
+    pub(super) programs: Programs,
+    pub(super) script: Option<ScriptWorkers>,
+    /// Where checkpoints are stored, if not in the run directory.
+    pub(super) checkpoints: Option<String>,
+    /// The evaluations so far, if the run resumes.
+    pub(super) resumed: Option<Vec<Evaluation>>,
+}
+
+/// Checks the settings, makes the plan, and writes it to the run directory.
+///
+/// # Errors
+/// If a flag, the data or the directory is invalid, a script exits before it joins, or on an interruption.
+pub(crate) async fn prepare(
+    config: &RunConfig,
+    start: Start,
+    options: LaunchOptions,
+    interrupts: &mut Interrupts,
+) -> Outcome<PreparedRun> {
+    match start {
+        Start::New { name, directory } => {
+            let location = RunLocation::new(name.as_deref(), directory.as_deref(), &config.base_name())?;
+            start_new(config, &location, None, options, interrupts).await
+        }
+        Start::Planned { planned, directory } => {
+            let location = RunLocation::new(None, Some(&directory), "")?;
+            start_new(config, &location, Some(*planned), options, interrupts).await
+        }
+        Start::Resume(directory) => resume(config, directory, options, interrupts).await,
+    }
+}
+
+async fn start_new(
+    config: &RunConfig,
+    location: &RunLocation,
+    planned: Option<Planned>,
+    options: LaunchOptions,
+    interrupts: &mut Interrupts,
+) -> Outcome<PreparedRun> {
+    // Check as much as possible before the directory exists, so that a corrected command can use the same one.
+    let draft = config.draft(location.name())?;
+    let programs = Programs::find(config.workload.program())?;
+    let initial_model = config.initial_model_file()?;
+    options
+        .checkpoints
+        .as_deref()
+        .map_or(Ok(()), windlass_ps::check_checkpoint_location)
+        .or_exit(Exit::Usage)?;
+
+    // Only a script knows its model, so it starts first. It needs the directory for its logs.
+    let (mut claimed, mut script, mut declared) = (None, None, None);
+    if let Some(command) = config.workload.script() {
+        let (_, directory) = claimed.insert(location.claim()?);
+        let (workers, model) =
+            ScriptWorkers::start(command, &draft, directory, options.node.as_ref(), interrupts).await?;
+        (script, declared) = (Some(workers), Some(model));
+    }
+    let (model_spec, parameters) = declared.map(|Declared { spec, parameters }| (spec, parameters)).unzip();
+    let mut planned = match planned {
+        Some(planned) => planned,
+        None => {
+            let (config, spec) = (config.clone(), model_spec.clone());
+            interrupts.run_blocking(move || config.plan(&draft.name, spec.as_ref())).await?
+        }
+    };
+    check_target(&options, &planned, model_spec.as_ref())?;
+
+    let (name, directory) = claimed.map_or_else(|| location.claim(), Ok)?;
+    let plan = &mut planned.plan;
+    plan.name = name;
+    // All workers read the same data, so there are no per-worker statistics to pool.
+    plan.data.schema.to_be_pooled = false;
+    plan.check().or_exit(Exit::Usage)?;
+    let parameters = initial_model.map(|file| initial_state::load(&file, plan)).transpose()?.or(parameters);
+    run_dir::write_whole(&directory, PLAN_FILE, &plan.to_text())?;
+    let checkpoints = claim_checkpoints(&options, &directory, &plan.name)?;
+    if let Some(parameters) = parameters {
+        initial_state::start_with(&parameters, &directory, checkpoints.as_deref(), plan)?;
+    }
+    let config = config.clone();
+    Ok(PreparedRun {
+        planned,
+        directory,
+        model_spec,
+        config,
+        options,
+        programs,
+        script,
+        checkpoints,
+        resumed: None,
+    })
+}
+
+/// The directory is left unchanged if the flags or the data are wrong.
+async fn resume(
+    config: &RunConfig,
+    directory: PathBuf,
+    options: LaunchOptions,
+    interrupts: &mut Interrupts,
+) -> Outcome<PreparedRun> {
+    tokio::select! {
+        checked = check_resumable(&directory) => checked?,
+        () = interrupts.next() => return Err(interrupted()),
+    }
+    let before = run_dir::read_plan(&directory.join(PLAN_FILE))?;
+    let draft = config.resumed_draft(&before)?;
+    let programs = Programs::find(config.workload.program())?;
+    let (mut script, mut model_spec) = (None, None);
+    if let Some(command) = config.workload.script() {
+        let (workers, model) =
+            ScriptWorkers::start(command, &draft, &directory, options.node.as_ref(), interrupts).await?;
+        (script, model_spec) = (Some(workers), Some(model.spec));
+    }
+    let planning = config.clone();
+    let planned = interrupts.run_blocking(move || planning.resumed_plan(&before)).await?;
+    check_target(&options, &planned, model_spec.as_ref())?;
+
+    let summary = summary::read(&directory).ok().flatten().unwrap_or_default();
+    let checkpoints = claim_checkpoints(&options, &directory, &planned.plan.name)?;
+    let checkpoints = checkpoints.or_else(|| windlass_ps::checkpoint_location(&directory));
+    if directory.join(MODEL_FILE).exists() {
+        initial_state::extend_finished_run(&directory, checkpoints.as_deref(), &planned.plan, &summary)?;
+    }
+    discovery::clear(&directory);
+    run_dir::write_whole(&directory, PLAN_FILE, &planned.plan.to_text())?;
+    let (config, resumed) = (config.clone(), Some(summary.launcher.evaluations));
+    Ok(PreparedRun {
+        planned,
+        directory,
+        model_spec,
+        config,
+        options,
+        programs,
+        script,
+        checkpoints,
+        resumed,
+    })
+}
+
+fn claim_checkpoints(options: &LaunchOptions, directory: &Path, name: &str) -> Outcome<Option<String>> {
+    let claim = |location| windlass_ps::claim_checkpoint_location(directory, name, location);
+    options.checkpoints.as_deref().map(claim).transpose().or_exit(Exit::Usage)
+}
+
+fn check_target(options: &LaunchOptions, planned: &Planned, script: Option<&ModelSpec>) -> Outcome<()> {
+    let is_evaluated = planned.scorer.is_some() || script.is_some_and(|script| script.evaluates);
+    if options.target.is_some() && !is_evaluated {
+        return Err(Failure::usage("`--target` requires a model that is evaluated")
+            .with_hint("use a built-in model, or pass `evaluate=` to `join()` in the script"));
+    }
+    Ok(())
+}
+
+async fn check_resumable(directory: &Path) -> Outcome<()> {
+    let cannot =
+        |why: &str| Failure::new(Exit::Input, format!("cannot resume {}: {why}", directory.display()));
+    if !directory.join(PLAN_FILE).is_file() {
+        return Err(cannot("it has no plan.toml").with_hint("pass a run directory, such as runs/2nn-sync-1"));
+    }
+    let has_checkpoints =
+        directory.join(CHECKPOINTS).exists() || windlass_ps::checkpoint_location(directory).is_some();
+    if has_checkpoints && !windlass_ps::has_begun(directory) {
+        return Err(cannot(&format!("it has checkpoints but no {DECISIONS_FILE}"))
+            .with_hint("copy the whole run directory"));
+    }
+    discovery::check_not_running(directory).await
+}
+
+#[cfg(test)]
+mod tests {
+    use windlass_common::ids::ServerId;
+    use windlass_transport::{Endpoint, Limits, Role, RunAuthority};
+
+    use super::*;
+    use crate::run_dir::discovery::RunDiscovery;
+
+    async fn rejection(directory: &Path) -> (Exit, String) {
+        let failure = check_resumable(directory).await.unwrap_err();
+        (failure.exit, failure.message())
+    }
+
+    #[tokio::test]
+    async fn incomplete_and_live_run_directories_cannot_resume() {
+        let directory = tempfile::tempdir().unwrap();
+        let run = directory.path();
+        let (exit, message) = rejection(&run.join("nowhere")).await;
+        assert!(exit == Exit::Input && message.ends_with("nowhere: it has no plan.toml"), "{message}");
+        std::fs::write(run.join(PLAN_FILE), "").unwrap();
+        check_resumable(run).await.expect("a run without checkpoints starts over");
+        std::fs::create_dir(run.join(CHECKPOINTS)).unwrap();
+        let (exit, message) = rejection(run).await;
+        assert!(exit == Exit::Input && message.contains("checkpoints but no decisions.jsonl"), "{message}");
+
+        std::fs::write(run.join(DECISIONS_FILE), "{}\n").unwrap();
+        let authority = RunAuthority::new("run").unwrap();
+        let server = authority.issue(Role::Server(ServerId(0))).unwrap();
+        let endpoint = Endpoint::bind("127.0.0.1:0".parse().unwrap(), &server, &Limits::default()).unwrap();
+        let address = endpoint.local_address().unwrap().to_string();
+        let accepting = tokio::spawn(async move {
+            let mut alive = Vec::new();
+            while let Some(incoming) = endpoint.accept().await {
+                alive.push(incoming.finish().await);
+            }
+        });
+        let _discovery =
+            RunDiscovery::open(run, &address, &authority.issue(Role::Observer).unwrap()).unwrap();
+        let (exit, message) = rejection(run).await;
+        assert!(
+            exit == Exit::Usage && message.contains(&format!("server 0 answers at {address}")),
+            "{message}"
+        );
+        accepting.abort();
+        let _ = accepting.await;
+        check_resumable(run).await.expect("the files are stale once the server is gone");
+    }
+}

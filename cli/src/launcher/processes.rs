@@ -1,0 +1,264 @@
+//! Starts and restarts the servers and workers on this node, each with the flags and files that it needs.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+use windlass_common::exit::Exit;
+use windlass_common::ids::{ServerId, WorkerId};
+use windlass_process::memory_variables;
+use windlass_transport::{Identity, Role};
+
+use super::children::{Children, Exited, Program};
+use super::options::LaunchOptions;
+use super::programs::Programs;
+use super::rendezvous::{NodeSpec, host_and_port};
+use super::restarts::Restarts;
+use super::script::{Admission, Script, ScriptWorkers};
+use crate::error::{Failure, Outcome};
+use crate::run_dir::PLAN_FILE;
+use crate::run_dir::discovery::RunDiscovery;
+use crate::ui::shell;
+
+pub(super) const COORDINATOR: Role = Role::Server(ServerId(0));
+/// A server announces its address with this prefix on its first line of output. Users' scripts rely on it too.
+const ADDRESS_PREFIX: &str = "listening on ";
+/// How long server 0 may take to bind its socket, which it does before anything slow.
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The processes that this launcher starts.
+pub(super) struct Processes {
+    pub(super) children: Children,
+    pub(super) restarts: Restarts,
+    /// The script that the workers run, if any.
+    pub(super) script: Option<Script>,
+    node: NodeSpec,
+    programs: Programs,
+    directory: PathBuf,
+    connect_timeout_s: u64,
+    /// Where checkpoints are stored, if not in the run directory.
+    checkpoints: Option<String>,
+    /// The address of server 0, once it listens.
+    coordinator_address: Option<SocketAddr>,
+    /// The first output line of each other server, which has its address.
+    first_lines: BTreeMap<Role, oneshot::Receiver<String>>,
+    /// Lets other commands find the run for as long as this value lives.
+    discovery: Option<RunDiscovery>,
+}
+
+impl Processes {
+    /// Starts nothing yet, but takes over the workers of a script that are already running.
+    pub(super) fn new(
+        node: NodeSpec,
+        directory: &Path,
+        programs: Programs,
+        script: Option<ScriptWorkers>,
+        checkpoints: Option<String>,
+        options: &LaunchOptions,
+    ) -> Outcome<Self> {
+        let (children, script) = match script {
+            Some(ScriptWorkers { children, script }) => (children, Some(script)),
+            None => (Children::new(directory)?, None),
+        };
+        Ok(Self {
+            children,
+            restarts: Restarts::new(options.restarts),
+            script,
+            node,
+            programs,
+            directory: directory.to_owned(),
+            connect_timeout_s: options.connect_timeout_s,
+            checkpoints,
+            coordinator_address: None,
+            first_lines: BTreeMap::new(),
+            discovery: None,
+        })
+    }
+
+    /// Whether the run spans other nodes.
+    pub(super) fn is_multi_node(&self) -> bool {
+        self.node.host.is_some()
+    }
+
+    /// The roles of all processes on this node.
+    pub(super) fn roles(&self) -> Vec<Role> {
+        self.node.roles.clone()
+    }
+
+    pub(super) fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    /// The address of server 0, or the path of the file that holds it.
+    pub(super) fn coordinator(&self) -> &str {
+        &self.node.coordinator
+    }
+
+    /// Deletes the temporary identity files once every process has read its own. They are written again for
+    /// processes that start later.
+    pub(super) fn remove_identity_files(&self) {
+        self.node.identities.remove_temporary_files();
+    }
+
+    /// The command that adds a worker to an elastic run. Its identity file exists for as long as the run lasts.
+    pub(super) fn command_to_add(&self, worker: WorkerId) -> Outcome<String> {
+        let identity = self.node.identities.file(Role::Worker(worker))?;
+        let (program, coordinator) = (shell::path(&self.programs.worker), &self.node.coordinator);
+        Ok(format!("{program} --coordinator {coordinator} --identity {}", shell::path(&identity)))
+    }
+
+    /// Starts server 0 and waits until it listens. From then on, `observer` can watch the run.
+    pub(super) async fn start_coordinator(&mut self, observer: &Identity) -> Outcome<()> {
+        let first_line = self.spawn(COORDINATOR)?;
+        let line = match tokio::time::timeout(LISTEN_TIMEOUT, first_line).await {
+            Ok(Ok(line)) => line,
+            // It closed its output without a line, so it is exiting.
+            Ok(Err(_)) => return Err(startup_failure(self.children.next_exit().await)),
+            Err(_) => {
+                let message =
+                    format!("server 0 did not start listening within {} s", LISTEN_TIMEOUT.as_secs());
+                return Err(Failure::new(Exit::Run, message));
+            }
+        };
+        let address = parse_address(&line).ok_or_else(|| {
+            Failure::new(Exit::Run, format!("server 0 printed {line:?} instead of its address"))
+                .with_hint("check that windlass-ps and windlass are from the same build")
+        })?;
+        self.coordinator_address = Some(address);
+        self.node.coordinator = SocketAddr::new(reachable_locally(address.ip()), address.port()).to_string();
+        let public = self.node.host.as_ref().map(|host| host_and_port(host, address.port()));
+        let public = public.as_ref().unwrap_or(&self.node.coordinator);
+        self.discovery = Some(RunDiscovery::open(&self.directory, public, observer)?);
+        Ok(())
+    }
+
+    /// Starts the process of this role, unless it is already running.
+    pub(super) fn start(&mut self, role: Role) -> Outcome<()> {
+        if let (Role::Worker(worker), Some(script)) = (role, &self.script) {
+            let (coordinator, identity) = (self.node.coordinator.clone(), self.node.identities.file(role)?);
+            script.admit(
+                worker,
+                Admission { coordinator, identity, connect_timeout_s: self.connect_timeout_s },
+            );
+        }
+        if self.children.has(role) {
+            return Ok(());
+        }
+        let first_line = self.spawn(role)?;
+        if let Role::Server(_) = role {
+            self.first_lines.insert(role, first_line);
+        }
+        Ok(())
+    }
+
+    /// Restarts a worker at once, or schedules the restart of a server. Returns the lines to show, or `None` if the
+    /// process has used up its restarts.
+    pub(super) fn restart(&mut self, exited: &Exited) -> Outcome<Option<String>> {
+        let Some(count) = self.restarts.count(exited.role) else { return Ok(None) };
+        if let Role::Worker(_) = exited.role {
+            self.start(exited.role)?;
+        } else {
+            // The run rolls back to a checkpoint, so it also needs the workers that had finished or been given up.
+            let workers = self.roles().into_iter().filter(|role| matches!(role, Role::Worker(_)));
+            for role in workers.filter(|&role| !self.children.has(role)).chain([exited.role]) {
+                self.restarts.schedule(role, Instant::now());
+            }
+        }
+        let notice = format!("{}; restarting it ({count} of {})", exited.message(), self.restarts.max);
+        let log = &exited.last_lines[exited.last_lines.len().saturating_sub(3)..];
+        Ok(Some(log.iter().fold(notice, |text, line| format!("{text}\n    {line}"))))
+    }
+
+    /// Starts the processes whose scheduled restart is due, and returns their roles.
+    pub(super) fn start_due(&mut self) -> Outcome<Vec<Role>> {
+        let due = self.restarts.take_due(Instant::now());
+        due.iter().try_for_each(|&role| self.start(role))?;
+        Ok(due)
+    }
+
+    /// The failure for a process that is needed and has used up its restarts.
+    pub(super) fn out_of_restarts(&self, exited: Exited) -> Failure {
+        let (exit, max) = (exited.message(), self.restarts.max);
+        let message =
+            format!("{exit} and has no restarts left (--restarts {max}); the run cannot continue without it");
+        Failure::new(Exit::Run, message).with_details(exited.last_lines)
+    }
+
+    fn spawn(&mut self, role: Role) -> Outcome<oneshot::Receiver<String>> {
+        let program = match (role, &self.script) {
+            (Role::Worker(worker), Some(script)) => script.program(worker),
+            _ => self.program(role)?,
+        };
+        self.children.start(role, &program)
+    }
+
+    /// A restarted server listens where it did before. One that never printed an address may have found its port
+    /// in use, so it gets any port.
+    fn listen_address(&mut self, role: Role) -> SocketAddr {
+        if let (COORDINATOR, Some(address)) = (role, self.coordinator_address) {
+            return address;
+        }
+        let line = self.first_lines.remove(&role).and_then(|mut line| line.try_recv().ok());
+        line.as_deref().and_then(parse_address).unwrap_or(self.node.listen)
+    }
+
+    fn program(&mut self, role: Role) -> Outcome<Program> {
+        let is_server = matches!(role, Role::Server(_));
+        let mut arguments: Vec<OsString> = vec!["--identity".into(), self.node.identities.file(role)?.into()];
+        let mut add = |flag: &str, value: OsString| arguments.extend([flag.into(), value]);
+        if role == COORDINATOR {
+            add("--plan", self.directory.join(PLAN_FILE).into());
+            add("--run-dir", self.directory.clone().into());
+            self.checkpoints.iter().for_each(|location| add("--checkpoints", location.into()));
+        } else {
+            add("--coordinator", self.node.coordinator.clone().into());
+        }
+        if is_server {
+            add("--listen", self.listen_address(role).to_string().into());
+        } else if !self.programs.is_custom_worker {
+            // The worker starts loading the data before it has received the plan.
+            self.node.data.iter().for_each(|data| add("--data", data.into()));
+        }
+        if is_server || !self.programs.is_custom_worker {
+            add("--connect-timeout", self.connect_timeout_s.to_string().into());
+            arguments.push("--exit-with-stdin".into());
+        }
+        if role == COORDINATOR && windlass_ps::has_begun(&self.directory) {
+            arguments.push("--resume".into());
+        }
+        let file = if is_server { &self.programs.server } else { &self.programs.worker };
+        // Without these variables, the process would set them and re-execute itself.
+        let environment = memory_variables().iter().map(|(name, value)| (name.into(), value.into()));
+        Ok(Program {
+            file: file.clone(),
+            arguments,
+            environment: environment.collect(),
+            echoes_output: false,
+        })
+    }
+}
+
+fn parse_address(line: &str) -> Option<SocketAddr> {
+    line.strip_prefix(ADDRESS_PREFIX)?.trim().parse().ok()
+}
+
+/// The address at which this node reaches its own server that listens on `ip`.
+fn reachable_locally(ip: IpAddr) -> IpAddr {
+    match ip {
+        IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
+        IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
+        ip => ip,
+    }
+}
+
+/// A process that exits during startup passes on its exit code, where that code means the same for the launcher.
+fn startup_failure(exited: Exited) -> Failure {
+    let passed_on = [Exit::Input, Exit::Network, Exit::System];
+    let exit = passed_on.into_iter().find(|exit| exited.status.code() == Some(exit.code().into()));
+    Failure::new(exit.unwrap_or(Exit::Run), format!("{} during startup", exited.message()))
+        .with_details(exited.last_lines)
+}

@@ -1,0 +1,226 @@
+//! Works out which processes a rank starts, with which identities and addresses.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use windlass_common::exit::Exit;
+use windlass_common::ids::{ServerId, WorkerId};
+use windlass_common::plan::Plan;
+use windlass_transport::{Identity, Role};
+
+use super::rank::{LocalRank, Rank};
+use super::shared;
+use crate::error::{Failure, OrExit, Outcome};
+use crate::launcher::identities::{self, Identities};
+use crate::run_dir::COORDINATOR_FILE;
+
+/// How the ranks of a run find each other.
+#[derive(Clone, Debug)]
+pub(crate) enum Rendezvous {
+    /// Through the run directory, which all share. This node is reached as `host`, and its server takes any port.
+    Directory { host: String },
+    /// At the address of rank 0. Each rank has been given its identity files, or a directory of them.
+    Address { host: String, port: u16, identities: Vec<PathBuf> },
+}
+
+impl Rendezvous {
+    /// Reads the flags of `windlass join`.
+    ///
+    /// # Errors
+    /// If the coordinator's address has no port.
+    pub(crate) fn new(
+        coordinator: Option<&str>,
+        identities: &[PathBuf],
+        host: Option<&str>,
+    ) -> Outcome<Self> {
+        let Some(address) = coordinator else {
+            return Ok(Self::Directory { host: host.map_or_else(hostname, str::to_owned) });
+        };
+        let parts = address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
+        let Some((host, port @ 1..)) = parts else {
+            return Err(
+                Failure::usage(format!("invalid `--coordinator {address}`")).with_hint("use HOST:PORT")
+            );
+        };
+        let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
+        Ok(Self::Address { host, port, identities: identities.to_vec() })
+    }
+
+    fn host(&self) -> &str {
+        let (Self::Directory { host } | Self::Address { host, .. }) = self;
+        host
+    }
+}
+
+/// The processes that one launcher starts, and their addresses.
+#[derive(Debug)]
+pub(crate) struct NodeSpec {
+    /// The processes, with server 0 first if it is among them.
+    pub(crate) roles: Vec<Role>,
+    pub(crate) identities: Identities,
+    /// Where a server listens when it first starts.
+    pub(crate) listen: SocketAddr,
+    /// The name or address at which other nodes reach this one; `None` if there are no others.
+    pub(crate) host: Option<String>,
+    /// The address of server 0, or the file that holds it. On rank 0 it is empty until the server has started.
+    pub(crate) coordinator: String,
+    /// The path of the data on this node, if it is known before the plan arrives.
+    pub(crate) data: Option<String>,
+}
+
+/// One `windlass join` process and its place in the run.
+#[derive(Clone, Debug)]
+pub(crate) struct Node {
+    pub(crate) rendezvous: Rendezvous,
+    pub(crate) rank: Rank,
+}
+
+impl Node {
+    pub(crate) fn shares_directory(&self) -> bool {
+        matches!(self.rendezvous, Rendezvous::Directory { .. })
+    }
+
+    /// This rank's place among those on the same machine.
+    pub(crate) fn local_rank(&self) -> LocalRank {
+        let host = self.rendezvous.host();
+        // Ranks that meet on loopback are all on this machine.
+        let is_loopback = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        let (index, count) = if is_loopback { (self.rank.rank, self.rank.size) } else { (0, 1) };
+        self.rank.local.unwrap_or(LocalRank::new(index, count))
+    }
+
+    /// The processes of rank 0, and the identity with which it observes the run. In a shared directory, this
+    /// creates the identities of all ranks.
+    pub(crate) fn lead(&self, plan: &Plan, directory: &Path) -> Outcome<(NodeSpec, Identity)> {
+        let cluster = &plan.cluster;
+        let observer = match &self.rendezvous {
+            Rendezvous::Directory { .. } => {
+                let launch_id = self.rank.launch_id.as_deref().unwrap_or_default();
+                identities::share(directory, &plan.name, cluster.servers, cluster.workers_max(), launch_id)?
+            }
+            Rendezvous::Address { identities, .. } => {
+                Identity::load(&find_identity(identities, Role::Observer)?).or_exit(Exit::Input)?
+            }
+        };
+        let spec = self.spec(directory, cluster.servers)?;
+        Ok((NodeSpec { coordinator: String::new(), data: Some(plan.data.path.clone()), ..spec }, observer))
+    }
+
+    /// Tells the other ranks that the run is about to stop because it has reached its target.
+    pub(crate) fn announce_target(&self, directory: &Path) -> Outcome<()> {
+        if self.shares_directory() { shared::record_target(directory) } else { Ok(()) }
+    }
+
+    /// The processes of rank n: worker n, and server n if the run has that many.
+    pub(crate) fn spec(&self, directory: &Path, servers: u32) -> Outcome<NodeSpec> {
+        let rank = self.rank.rank;
+        let server = (rank < servers).then_some(Role::Server(ServerId(rank)));
+        let roles: Vec<Role> = server.into_iter().chain([Role::Worker(WorkerId(rank))]).collect();
+        let (port, coordinator) = match &self.rendezvous {
+            Rendezvous::Directory { .. } => (0, directory.join(COORDINATOR_FILE).display().to_string()),
+            Rendezvous::Address { host, port, .. } => (*port, host_and_port(host, *port)),
+        };
+        let file = |role| match &self.rendezvous {
+            Rendezvous::Directory { .. } => {
+                Ok(identities::file(&directory.join(identities::SHARED_DIRECTORY), role))
+            }
+            Rendezvous::Address { identities, .. } => find_identity(identities, role),
+        };
+        let files = roles.iter().map(|&role| Ok((role, file(role)?))).collect::<Outcome<BTreeMap<_, _>>>()?;
+        let host = self.rendezvous.host();
+        Ok(NodeSpec {
+            roles,
+            identities: Identities::Files(files),
+            listen: SocketAddr::new(listen_ip(host), port),
+            host: Some(host.to_owned()),
+            coordinator,
+            data: None,
+        })
+    }
+}
+
+/// The name of this machine.
+pub(crate) fn hostname() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
+/// Formats `host:port`, with brackets around an IPv6 address.
+pub(crate) fn host_and_port(host: &str, port: u16) -> String {
+    host.parse().map_or_else(|_| format!("{host}:{port}"), |ip| SocketAddr::new(ip, port).to_string())
+}
+
+/// Servers listen on all interfaces, unless the ranks meet on loopback.
+fn listen_ip(host: &str) -> IpAddr {
+    match host.parse() {
+        Ok(ip) if IpAddr::is_loopback(&ip) => ip,
+        Ok(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
+        _ => Ipv4Addr::UNSPECIFIED.into(),
+    }
+}
+
+/// Finds the identity of a role among files and directories.
+fn find_identity(paths: &[PathBuf], role: Role) -> Outcome<PathBuf> {
+    for path in paths {
+        let file = identities::file(path, role);
+        if path.is_dir() && file.exists() {
+            return Ok(file);
+        }
+        if !path.is_dir() && Identity::load(path).or_exit(Exit::Input)?.role() == role {
+            return Ok(path.clone());
+        }
+    }
+    Err(Failure::usage(format!("this node needs the identity of {role}"))
+        .with_hint(format!("add `--identity {role}.pem`, or pass the directory that contains it")))
+}
+
+#[cfg(test)]
+mod tests {
+    use windlass_transport::RunAuthority;
+
+    use super::*;
+
+    fn node(rank: u32, coordinator: Option<&str>, identities: &[PathBuf], host: Option<&str>) -> Node {
+        let rendezvous = Rendezvous::new(coordinator, identities, host).unwrap();
+        Node { rendezvous, rank: Rank { rank, size: 4, launch_id: None, local: None } }
+    }
+
+    #[test]
+    fn ranks_meet_in_the_directory_or_at_an_address() {
+        let run = Path::new("/runs/a");
+        let spec = node(2, None, &[], Some("node7")).spec(run, 2).unwrap();
+        assert_eq!(spec.roles, [Role::Worker(WorkerId(2))]);
+        assert_eq!(
+            (spec.coordinator.as_str(), spec.listen.to_string().as_str()),
+            ("/runs/a/coordinator", "0.0.0.0:0")
+        );
+
+        let directory = tempfile::tempdir().unwrap();
+        let authority = RunAuthority::new("run").unwrap();
+        let roles = [Role::Server(ServerId(1)), Role::Worker(WorkerId(1))];
+        let files = roles.map(|role| identities::file(directory.path(), role));
+        for (role, file) in roles.iter().zip(&files) {
+            authority.issue(*role).unwrap().save(file).unwrap();
+        }
+        for paths in [files.to_vec(), vec![directory.path().to_owned()]] {
+            let spec = node(1, Some("node0:7171"), &paths, None).spec(run, 2).unwrap();
+            assert_eq!(
+                (&spec.roles[..], spec.coordinator.as_str(), spec.listen.port()),
+                (&roles[..], "node0:7171", 7171)
+            );
+            let missing = node(3, Some("node0:7171"), &paths, None).spec(run, 2).unwrap_err();
+            assert!(missing.exit == Exit::Usage && missing.to_string().contains("--identity worker-3.pem"));
+        }
+        assert!(Rendezvous::new(Some("node0"), &[], None).is_err());
+    }
+
+    #[test]
+    fn ranks_on_loopback_share_the_machine_and_listen_only_there() {
+        assert_eq!(
+            ["127.0.0.1", "10.0.0.7", "fd00::7"].map(|host| listen_ip(host).to_string()),
+            ["127.0.0.1", "0.0.0.0", "::"]
+        );
+        assert_eq!(node(2, None, &[], Some("127.0.0.1")).local_rank(), LocalRank::new(2, 4));
+        assert_eq!(node(2, None, &[], Some("node7")).local_rank(), LocalRank::new(0, 1));
+    }
+}

@@ -1,0 +1,59 @@
+//! Saves one last checkpoint when a run is interrupted.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use windlass_common::wire::CheckpointStatus;
+
+use super::monitor::RunMonitor;
+use crate::launcher::checkpoint_request::{CheckpointRequest, describe};
+
+/// How long the checkpoint may take.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The state of the final checkpoint.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum FinalCheckpoint {
+    NotRequested,
+    /// It must be complete by this time.
+    Pending(CheckpointRequest, Instant),
+    /// A second interrupt has arrived, so nothing is waited for.
+    Abandoned,
+}
+
+impl FinalCheckpoint {
+    /// Requests the checkpoint on the first interrupt, if the run is training and could resume from it. Returns
+    /// whether the run should wait for it.
+    pub(super) async fn on_interrupt(&mut self, monitor: &mut RunMonitor) -> bool {
+        if self.is_pending() {
+            *self = Self::Abandoned;
+        } else if monitor.can_recover()
+            && monitor.is_training()
+            && let Some(Ok(request)) = monitor.request_checkpoint().await
+        {
+            *self = Self::Pending(request, Instant::now() + TIMEOUT);
+        }
+        self.is_pending()
+    }
+
+    pub(super) fn is_pending(self) -> bool {
+        self.deadline().is_some()
+    }
+
+    pub(super) fn deadline(self) -> Option<Instant> {
+        if let Self::Pending(_, deadline) = self { Some(deadline) } else { None }
+    }
+
+    /// The message for the user, once the checkpoint has been saved or has failed.
+    pub(super) fn result(self, status: &CheckpointStatus) -> Option<String> {
+        let Self::Pending(request, _) = self else { return None };
+        Some(match request.outcome(status)? {
+            Ok(checkpoint) => format!("saved {}", describe(&checkpoint)),
+            Err(reason) => format!("no final checkpoint was saved: {reason}"),
+        })
+    }
+
+    pub(super) fn timeout_message() -> String {
+        format!("no final checkpoint was saved within {} s", TIMEOUT.as_secs())
+    }
+}

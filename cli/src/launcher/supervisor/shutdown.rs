@@ -1,0 +1,145 @@
+//! Ends the processes of a run, after its last step or earlier.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
+use windlass_common::exit::Exit;
+use windlass_common::records::Evaluation;
+use windlass_transport::Role;
+
+use super::Supervisor;
+use super::final_checkpoint::FinalCheckpoint;
+use super::monitor::RunMonitor;
+use crate::error::{Failure, OrExit, Outcome, interrupted};
+use crate::evaluation::evaluator::LastEvaluation;
+use crate::launcher::processes::COORDINATOR;
+use crate::launcher::restarts::Restarts;
+use crate::launcher::signals::Interrupts;
+use crate::run_dir::{MODEL_FILE, model_file};
+
+/// How long the other processes get to exit on their own after server 0.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long processes get to exit after SIGTERM.
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
+/// The same, when server 0 may first try to save a checkpoint.
+const GRACE_PERIOD_WITH_CHECKPOINTS: Duration = Duration::from_secs(12);
+
+/// What the supervisor has learned about a run that has ended.
+pub(in crate::launcher) struct RunOutcome {
+    pub(in crate::launcher) restarts: Restarts,
+    pub(crate) evaluations: Vec<Evaluation>,
+    pub(crate) last: Option<LastEvaluation>,
+    /// The parameters with the best evaluation, if that was made in this launch.
+    pub(crate) best: Option<Arc<Vec<f32>>>,
+    /// Whether the run stopped at its target, with its latest checkpoint as the final model.
+    pub(crate) reached_target: bool,
+    pub(crate) can_resume: bool,
+}
+
+impl Supervisor {
+    /// Terminates the processes that are still running.
+    pub(in crate::launcher) async fn shut_down(mut self, interrupts: &mut Interrupts) -> RunOutcome {
+        let reached_target = self.has_reached_target();
+        let children = &mut self.processes.children;
+        if !children.is_empty() {
+            self.progress.set_activity(&format!("stopping {}", children.names()));
+            match self.final_checkpoint {
+                FinalCheckpoint::Abandoned => children.kill().await,
+                // A scheduler has signaled the servers too, and they are already ending the run.
+                FinalCheckpoint::Pending(..) if self.monitor.has_failed() => {
+                    tokio::select! {
+                        _ = children.wait_all(EXIT_TIMEOUT) => {}
+                        () = interrupts.next() => {}
+                    }
+                }
+                FinalCheckpoint::NotRequested if !reached_target => {}
+                // Server 0 can end the run cleanly only while the other processes are still there.
+                FinalCheckpoint::Pending(..) | FinalCheckpoint::NotRequested => {
+                    children
+                        .terminate_first(COORDINATOR, GRACE_PERIOD_WITH_CHECKPOINTS, interrupts.next())
+                        .await;
+                }
+            }
+            let grace = if self.monitor.can_recover() { GRACE_PERIOD_WITH_CHECKPOINTS } else { GRACE_PERIOD };
+            if let Some(names) = children.terminate(grace, interrupts.next()).await {
+                self.progress.notice(&format!("killed {names}, which did not exit after SIGTERM"));
+            }
+        }
+        self.progress.clear();
+        let would_fail_again = self.monitor.status.as_ref().is_some_and(|status| status.repeats);
+        let can_resume = self.has_trained && !self.is_over && !would_fail_again && self.monitor.can_recover();
+        let RunMonitor { evaluations, last, best, .. } = self.monitor;
+        RunOutcome { restarts: self.processes.restarts, evaluations, last, best, reached_target, can_resume }
+    }
+
+    /// Waits for the other processes and for pending evaluations, after server 0 has completed the run.
+    pub(super) async fn finish(&mut self, interrupts: &mut Interrupts) -> Outcome<()> {
+        self.is_over = true;
+        self.progress.set_activity("evaluating the final model");
+        let is_script = self.processes.script.is_some();
+        if is_script {
+            self.wait_for_scripts(interrupts).await?;
+        } else if !self.processes.children.wait_all(EXIT_TIMEOUT).await {
+            self.progress.notice(&format!("{} did not exit with the run", self.processes.children.names()));
+        }
+        while let Some(evaluator) = self.monitor.evaluator() {
+            tokio::select! {
+                event = evaluator.next() => self.on_evaluator(event)?,
+                exited = self.processes.children.next_exit() => self.on_possible_evaluator_exit(&exited),
+                () = interrupts.next() => return Err(interrupted()),
+            }
+        }
+        if is_script { self.evaluate_in_script(interrupts).await } else { Ok(()) }
+    }
+
+    /// There is no timeout, because a script may do anything with the final model.
+    async fn wait_for_scripts(&mut self, interrupts: &mut Interrupts) -> Outcome<()> {
+        while !self.processes.children.has_only_evaluator() {
+            let exited = tokio::select! {
+                exited = self.processes.children.next_exit() => exited,
+                () = interrupts.next() => return Err(interrupted()),
+            };
+            if exited.role == Role::Observer {
+                self.on_possible_evaluator_exit(&exited);
+            } else if !exited.status.success() {
+                self.failed_script.get_or_insert(exited);
+            }
+        }
+        let Some(exited) = self.failed_script.take() else { return Ok(()) };
+        let message = format!("{} after training; the final model is saved", exited.message());
+        Err(Failure::new(Exit::Run, message).with_details(exited.last_lines))
+    }
+
+    /// Has the script evaluate the final model while its evaluator is still running, unless it already has.
+    async fn evaluate_in_script(&mut self, interrupts: &mut Interrupts) -> Outcome<()> {
+        let Some(backend) = self.monitor.backend.clone() else { return Ok(()) };
+        let parameters =
+            Arc::new(model_file::load(&self.processes.directory().join(MODEL_FILE), &self.plan)?);
+        if self.monitor.last.as_ref().is_some_and(|last| last.parameters == parameters) {
+            return Ok(());
+        }
+        let evaluated = Arc::clone(&parameters);
+        let mut evaluating = tokio::task::spawn_blocking(move || backend.evaluate(&evaluated));
+        let result = loop {
+            tokio::select! {
+                result = &mut evaluating => break result.or_fail(Exit::System, "the evaluation failed")?,
+                exited = self.processes.children.next_exit() => self.on_possible_evaluator_exit(&exited),
+                () = interrupts.next() => return Err(interrupted()),
+            }
+        };
+        match result {
+            Ok(metrics) => self.monitor.last = Some(LastEvaluation { parameters, metrics }),
+            Err(reason) => {
+                // The evaluator is about to exit, and its log says why.
+                if self.processes.children.has(Role::Observer)
+                    && let Ok(exited) = timeout(EXIT_TIMEOUT, self.processes.children.next_exit()).await
+                {
+                    self.on_possible_evaluator_exit(&exited);
+                }
+                self.progress.notice(&format!("the final model was not evaluated: {reason}"));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,48 @@
+//! Stops a run when an evaluation reaches the target accuracy.
+
+use windlass_common::plan::{Goal, Plan};
+use windlass_common::records::Evaluation;
+use windlass_common::wire::Status;
+
+use super::monitor::RunMonitor;
+use crate::launcher::checkpoint_request::CheckpointRequest;
+
+/// The progress toward `--target`. Both methods return a message if the run has to continue past it.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Target {
+    /// The run ends on its own.
+    None,
+    Accuracy(f64),
+    /// The accuracy is reached, and the requested checkpoint will be the final model.
+    Saving(f64, CheckpointRequest),
+    Saved,
+}
+
+impl Target {
+    /// A run with rounds ends after the current one. In other modes the workers are at different steps, so a
+    /// checkpoint is needed to get the same pushes on every shard.
+    pub(super) async fn on_evaluation(
+        &mut self,
+        evaluation: &Evaluation,
+        plan: &Plan,
+        monitor: &mut RunMonitor,
+    ) -> Option<String> {
+        let Self::Accuracy(target) = *self else { return None };
+        evaluation.metrics.accuracy.filter(|&accuracy| accuracy >= target)?;
+        let next = match plan.goal() {
+            Goal::Rounds(_) => monitor.statuses()?.conclude().await.map(|()| Self::None),
+            Goal::Examples(_) => {
+                monitor.request_checkpoint().await?.map(|request| Self::Saving(target, request))
+            }
+        };
+        next.map(|next| *self = next).err().map(|error| format!("the run continues past its target: {error}"))
+    }
+
+    /// If the checkpoint has failed, the next evaluation that reaches the target requests another.
+    pub(super) fn on_status(&mut self, status: &Status) -> Option<String> {
+        let Self::Saving(target, request) = *self else { return None };
+        let outcome = request.outcome(&status.checkpoints)?;
+        *self = if outcome.is_ok() { Self::Saved } else { Self::Accuracy(target) };
+        outcome.err().map(|reason| format!("the run continues past its target: {reason}"))
+    }
+}

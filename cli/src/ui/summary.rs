@@ -1,0 +1,197 @@
+//! Formats the metrics of evaluations and of finished runs.
+
+use windlass_common::records::{Limit, Metrics, Summary};
+
+use super::format::{bytes, grouped, percent};
+
+/// With more workers than this, idle time is shown as a range.
+const IDLE_LIST_MAX: usize = 16;
+
+/// The metrics of one evaluation, on one line.
+pub(crate) fn format_metrics(metrics: &Metrics) -> String {
+    let accuracy = metrics.accuracy.map(|accuracy| format!("accuracy {}", percent(accuracy)));
+    let others = metrics.metrics.iter().map(|(name, value)| (name.as_str(), *value));
+    let others = metrics.loss.map(|loss| ("loss", loss)).into_iter().chain(others);
+    Vec::from_iter(accuracy.into_iter().chain(others.map(|(name, value)| format!("{name} {value:.4}"))))
+        .join(", ")
+}
+
+/// A warning if steps took so much longer than `--step-time` that the run's timings are misleading.
+pub(crate) fn overrun_warning(summary: &Summary) -> Option<String> {
+    let overruns = summary.step_time_distortion()?;
+    Some(format!(
+        "steps took {:.0}% longer than --step-time specifies ({} of {} overran it), so the timings reflect this machine; \
+         raise --step-time or use fewer workers",
+        overruns.extra_fraction() * 100.0,
+        grouped(overruns.overruns),
+        grouped(overruns.steps)
+    ))
+}
+
+/// The main results of a run, as a table.
+pub(crate) fn format_summary(summary: &Summary) -> String {
+    let rows = [quality(summary), work(summary), traffic(summary), efficiency(summary)];
+    let row = |(label, value): (&str, Option<String>)| Some(format!("  {label:<22} {}\n", value?));
+    rows.into_iter().flatten().filter_map(row).collect()
+}
+
+/// Labels with their values. A row without a value is omitted.
+type Rows = Vec<(&'static str, Option<String>)>;
+
+fn quality(summary: &Summary) -> Rows {
+    let launcher = &summary.launcher;
+    let clients = launcher.client_accuracy_spread.map(|spread| {
+        let [mean, worst, best] = [spread.mean, spread.worst_tenth, spread.best_tenth].map(percent);
+        format!("mean {mean}, worst tenth {worst}, best tenth {best}, variance {:.5}", spread.variance)
+    });
+    let custom = launcher.evaluations.last().map(|last| Metrics {
+        accuracy: None,
+        loss: None,
+        ..last.metrics.clone()
+    });
+    vec![
+        ("test accuracy", launcher.test_accuracy.map(percent)),
+        ("test loss", launcher.test_loss.map(|loss| format!("{loss:.4}"))),
+        ("other test metrics", custom.map(|custom| format_metrics(&custom)).filter(|text| !text.is_empty())),
+        ("client accuracy", clients),
+    ]
+}
+
+fn work(summary: &Summary) -> Rows {
+    let if_any = |count: u64| (count > 0).then(|| grouped(count));
+    let with_rate = |count: u64, per_s: f64| Some(format!("{} ({per_s:.1}/s)", grouped(count)));
+    let abandoned =
+        if_any(summary.rounds_abandoned).map(|count| format!(", {count} abandoned without a quorum"));
+    let tallies = &summary.client_tallies;
+    let unused = tallies.iter().filter(|tally| tally.aggregated == 0).count() as u64;
+    vec![
+        ("rounds", if_any(summary.rounds).map(|rounds| rounds + &abandoned.unwrap_or_default())),
+        ("steps", with_rate(summary.steps, summary.steps_per_s)),
+        ("pushes", with_rate(summary.pushes, summary.pushes_per_s)),
+        ("  late", if_any(summary.pushes_late)),
+        ("  void", if_any(summary.pushes_void)),
+        ("  on some shards only", if_any(summary.pushes_partial)),
+        ("  wasted examples", if_any(summary.examples_wasted)),
+        ("  clients never used", if_any(unused).map(|unused| format!("{unused} of {}", tallies.len()))),
+        ("examples", with_rate(summary.examples, summary.examples_per_s)),
+        ("training time", Some(format!("{:.1} s", summary.training_s))),
+        ("startup time", summary.launcher.launch_to_first_step_s.map(|seconds| format!("{seconds:.2} s"))),
+    ]
+}
+
+fn traffic(summary: &Summary) -> Rows {
+    let both = |up: u64, down: u64| format!("{} up, {} down", bytes(up as f64), bytes(down as f64));
+    let (up, down) = (summary.payload_bytes_up, summary.payload_bytes_down);
+    let bandwidth = (summary.training_s > 0.0)
+        .then(|| format!(" ({}/s)", bytes((up + down) as f64 / summary.training_s)));
+    vec![
+        ("payload", Some(both(up, down) + &bandwidth.unwrap_or_default())),
+        ("network traffic", Some(both(summary.wire_bytes_up, summary.wire_bytes_down))),
+    ]
+}
+
+fn efficiency(summary: &Summary) -> Rows {
+    let launcher = &summary.launcher;
+    let p95 = summary.staleness_p95.unwrap_or(0);
+    let times = summary.time_shares.map(|times| {
+        let [compute, encode, network, wait, shards] =
+            [times.compute, times.encode, times.wire, times.wait, times.shards].map(percent);
+        format!("compute {compute}, encode {encode}, network {network}, wait {wait}; shards busy {shards}")
+    });
+    let restarts = |counts: &[u32]| {
+        counts
+            .iter()
+            .any(|&count| count > 0)
+            .then(|| Vec::from_iter(counts.iter().map(u32::to_string)).join(", "))
+    };
+    let step_time = summary.step_time;
+    let overruns = (step_time.overruns > 0)
+        .then(|| format!("{} of {} steps", grouped(step_time.overruns), grouped(step_time.steps)));
+    vec![
+        ("throughput", launcher.limit.as_ref().map(format_limit)),
+        ("staleness", summary.staleness_mean.map(|mean| format!("mean {mean:.2}, 95th percentile {p95}"))),
+        ("idle time per worker", format_idle(&summary.idle_share)),
+        ("worker time", times),
+        ("step-time overruns", overruns),
+        ("restarts per worker", restarts(&launcher.restarts)),
+        ("restarts per server", restarts(&launcher.restarts_servers)),
+        ("CPU steal", launcher.stolen_cpu_share.filter(|&steal| steal > 0.0).map(percent)),
+    ]
+}
+
+fn format_limit(limit: &Limit) -> String {
+    let cause = match (limit.cores, limit.costs) {
+        (Some(cores), Some(costs)) => {
+            let [gradient, network, update] =
+                [costs.gradient_s, costs.wire_s, costs.apply_s].map(|seconds| seconds * 1e3);
+            format!(
+                "{cores} cores: gradient {gradient:.2} ms, network {network:.2} ms, codecs and update {update:.2} ms"
+            )
+        }
+        _ => "link bandwidth".into(),
+    };
+    format!("{} of the limit of {:.1} pushes/s ({cause})", percent(limit.share), limit.pushes_per_s)
+}
+
+/// `None` if no worker has reported its time, which a custom worker need not do.
+fn format_idle(idle: &[Option<f64>]) -> Option<String> {
+    let mut known: Vec<f64> = idle.iter().copied().flatten().collect();
+    known.sort_by(f64::total_cmp);
+    let rounded = |fraction: f64| format!("{:.0}%", fraction * 100.0);
+    let (least, most) = (rounded(*known.first()?), rounded(*known.last()?));
+    Some(match idle.len() > IDLE_LIST_MAX {
+        true => format!("{least} to {most}, median {}", rounded(known[known.len() / 2])),
+        false => Vec::from_iter(idle.iter().map(|fraction| fraction.map_or("-".into(), rounded))).join(", "),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use windlass_common::records::Overruns;
+
+    use super::*;
+
+    #[test]
+    fn the_table_has_only_the_rows_that_apply() {
+        let text = r#"{"steps": 1875, "steps_per_s": 150.25, "idle_share": [0.25, null], "staleness_mean": 1.5,
+            "staleness_p95": 3, "wire_bytes_up": 7000000, "test_accuracy": 0.975, "restarts": [0, 1], "restarts_servers": [0]}"#;
+        let table = format_summary(&serde_json::from_str(text).unwrap());
+        for part in [
+            "97.50%",
+            "1,875 (150.2/s)",
+            "mean 1.50, 95th percentile 3",
+            "25%, -",
+            "7.0 MB up",
+            "worker    0, 1\n",
+        ] {
+            assert!(table.contains(part), "{part} is not in\n{table}");
+        }
+        for label in ["per server", "late", "test loss", "overruns"] {
+            assert!(!table.contains(label), "{label} is in\n{table}");
+        }
+    }
+
+    #[test]
+    fn many_workers_are_shown_as_a_range() {
+        let idle: Vec<_> = (0..=100).map(|i| Some(f64::from(i) / 100.0)).collect();
+        assert_eq!(format_idle(&idle).unwrap(), "0% to 100%, median 50%");
+        assert_eq!(format_idle(&[None]), None);
+    }
+
+    #[test]
+    fn a_loss_is_shown_without_invented_metrics() {
+        assert_eq!(format_metrics(&Metrics { loss: Some(0.5), ..Metrics::default() }), "loss 0.5000");
+    }
+
+    #[test]
+    fn overruns_are_always_counted_but_warned_about_only_if_they_distort() {
+        let with = |lost_us| Summary {
+            step_time: Overruns { steps: 50, overruns: 1, emulated_us: 1_000_000, lost_us },
+            ..Summary::default()
+        };
+        assert!(
+            format_summary(&with(980)).contains("1 of 50 steps") && overrun_warning(&with(980)).is_none()
+        );
+        assert!(overrun_warning(&with(120_000)).unwrap().starts_with("steps took 12% longer"));
+    }
+}
