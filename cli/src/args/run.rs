@@ -49,49 +49,48 @@ pub(crate) enum LogFlag {
 
 /// `windlass train`
 #[derive(Clone, Debug, Args)]
-#[command(next_help_heading = "Run")]
 pub(crate) struct TrainFlags {
+    #[command(flatten)]
+    pub(crate) source: SourceFlags,
     /// Resume from the latest valid checkpoint
     ///
     /// You can change the cluster size, the timeouts, the learning rate and its schedule, and --epochs or
     /// --rounds, which also extends a finished run. Other training flags must be omitted or match the run.
     /// A run without checkpoints starts over.
-    #[arg(long, value_name = "RUN")]
+    #[arg(long, value_name = "RUN", help_heading = "Run")]
     pub(crate) resume: Option<PathBuf>,
     /// Start from the parameters in a safetensors file or a finished run [default: random]
     ///
     /// The data's columns and classes are matched to the model's by name.
-    #[arg(long, alias = "from", value_name = "MODEL")]
+    #[arg(long, alias = "from", value_name = "MODEL", help_heading = "Run")]
     pub(crate) init_from: Option<PathBuf>,
     /// Output directory [default: runs/NAME]
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", help_heading = "Run")]
     pub(crate) run_dir: Option<PathBuf>,
     /// Stop at this test accuracy, such as 0.95
-    #[arg(long, value_name = "ACCURACY", value_parser = values::accuracy)]
+    #[arg(long, value_name = "ACCURACY", value_parser = values::accuracy, help_heading = "Run")]
     pub(crate) target: Option<f64>,
     /// How many times to restart each worker that dies, and each server if the run can recover
-    #[arg(long, value_name = "N", default_value_t = 2)]
+    #[arg(long, value_name = "N", default_value_t = 2, help_heading = "Run")]
     pub(crate) restarts: u32,
     /// How long each process tries to reach the coordinator
     #[arg(long, alias = "connect-deadline", value_name = "TIME", default_value = "10s",
-          value_parser = duration::parse_timeout)]
+          value_parser = duration::parse_timeout, help_heading = "Run")]
     pub(crate) connect_timeout: u64,
     /// Serve a live dashboard while the run lasts
-    #[arg(long)]
+    #[arg(long, help_heading = "Run")]
     pub(crate) dashboard: bool,
     /// Print only the final summary
-    #[arg(long, short)]
+    #[arg(long, short, help_heading = "Run")]
     pub(crate) quiet: bool,
     /// Print each evaluation and the final summary as JSON lines (see docs/reference/formats.md)
-    #[arg(long)]
+    #[arg(long, help_heading = "Run")]
     pub(crate) json: bool,
     /// Directory or s3://BUCKET/PREFIX for checkpoints [default: RUN/checkpoints]
     ///
     /// gs:// and az:// work too. A resumed run uses its earlier location by default.
     #[arg(long, value_name = "LOCATION", help_heading = "Checkpoints")]
     pub(crate) checkpoints: Option<String>,
-    #[command(flatten)]
-    pub(crate) source: SourceFlags,
 }
 
 /// `windlass join`

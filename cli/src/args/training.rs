@@ -21,7 +21,7 @@ pub(crate) struct TrainingFlags {
     ///
     /// For example: -- python train.py. The script defines the model, the data, the optimizer and the length
     /// of training. Without a script, Windlass trains a built-in model.
-    #[arg(last = true, value_name = "COMMAND")]
+    #[arg(last = true, value_name = "COMMAND", help_heading = None::<&str>)]
     pub(crate) command: Vec<OsString>,
     #[command(flatten)]
     pub(crate) data: DataFlags,
