@@ -116,7 +116,7 @@ mod tests {
         plan.data.fingerprint = fingerprint(&load(&plan, path).unwrap());
         of_plan(&plan, path).unwrap();
         plan.model = plan_of_model("mlp:3-2", 1, 1).model;
-        assert!(error(&plan).contains("3 features"));
+        assert!(error(&plan).contains("expects 3 features"));
         plan.model.variables.pop();
         assert!(error(&plan).contains("different tensors"));
     }

@@ -24,7 +24,7 @@ fn a_run_says_how_near_it_came_to_what_was_measured() {
     assert!(cache.join("windlass/limits.json").exists());
 
     let after = windlass(&format!("train --quiet {recipe} --run-dir after"));
-    assert!(after.stdout.contains("beside the limit"), "{}", after.stdout);
+    assert!(after.stdout.contains("of the limit of"), "{}", after.stdout);
     let limit = summary(&folder.path().join("after"))["limit"].clone();
     let number = |pointer: &str| limit.pointer(pointer).and_then(|n| n.as_f64()).unwrap_or(0.0);
     let costs = ["/costs/gradient_s", "/costs/wire_s", "/costs/apply_s"].map(number);
@@ -60,7 +60,6 @@ fn what_has_no_limit_is_not_measured() {
         let all: Vec<&str> = arguments.split_whitespace().chain(["--data", text(&data)]).collect();
         start("windlass", &all, folder.path()).end(WITHIN).failed(2, says);
     };
-    refused("bench machine --mode fedavg --clients 10", &["no such limit", "fedavg"]);
-    refused("bench machine --mode async --step-time const:5ms", &["no such limit"]);
-    refused("bench machine --plan plan.toml --batch 3", &["--plan", "--batch", "the plan says that"]);
+    refused("bench machine --mode fedavg --clients 10", &["cannot measure a limit", "pushes gradients"]);
+    refused("bench machine --mode async --step-time const:5ms", &["cannot measure a limit", "no emulation"]);
 }

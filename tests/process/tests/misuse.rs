@@ -56,8 +56,8 @@ fn wrong_flags_of_federated_training_and_emulation() {
     };
     let fedavg = |arguments: &str, says: &[&str]| refused(&format!("--mode fedavg {arguments}"), says);
     fedavg("--clients 60001", &["--clients is 60001", "60000 training examples"]);
-    fedavg("--clients 10 --cohort 3 --quorum 4", &["--quorum is 4", "1 to 3"]);
-    fedavg("--clients 10 --cohort 4 --ask 3", &["--ask is 3", "4 to 10"]);
+    fedavg("--clients 10 --cohort 3 --quorum 4", &["`--quorum` cannot be 4", "1 to 3"]);
+    fedavg("--clients 10 --cohort 4 --ask 3", &["`--ask` cannot be 3", "4 to 10"]);
     fedavg("--clients 10 --cohort 2 --fraction 0.5", &["--cohort", "--fraction"]);
     fedavg("--clients 5 --partition labels:1", &["labels:1", "5 labels", "at least 10 clients or labels:2"]);
     fedavg("--clients 20000 --partition dirichlet-class:0.1", &["20000 clients need 200000", "60000"]);

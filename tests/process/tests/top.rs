@@ -68,7 +68,7 @@ fn a_stopped_worker_is_shown_as_silent_and_blocking_until_it_continues() {
     running.end(RUN_TIMEOUT).well();
     assert!(is_closed(&run));
     let flags = ["top", text(&run)];
-    start("windlass", &flags, directory.path()).end(COMMAND_TIMEOUT).failed(3, &["is not under way"]);
+    start("windlass", &flags, directory.path()).end(COMMAND_TIMEOUT).failed(3, &["no run is in progress"]);
 }
 
 #[test]
