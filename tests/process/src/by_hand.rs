@@ -108,7 +108,7 @@ impl ByHand {
         let identity = format!("ids/worker-{worker}.pem");
         let coordinator = self.coordinator.to_string();
         let reached = ["--identity", &identity, "--coordinator", &coordinator];
-        let arguments = [&reached[..], &["--connect-deadline", "60", "--exit-with-stdin"]].concat();
+        let arguments = [&reached[..], &["--connect-timeout", "60", "--exit-with-stdin"]].concat();
         start("windlass-worker", &arguments, self.folder.path())
     }
 

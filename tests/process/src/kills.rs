@@ -18,11 +18,12 @@ pub const WITHIN: Duration = Duration::from_secs(240);
 
 /// The run that is killed, in sync. Like that in fedavg it waits for its links most of the time, so that it
 /// takes as long on a fast machine as on a busy one.
-pub const SYNC: &str = "--mode sync --model mlp:784-32-10 --servers 2 --workers 2 --passes 0.5 --batch 32 --seed 7 --name run \
-                        --link-rate 200mbit";
+pub const SYNC: &str = "--mode sync --model mlp:784-32-10 --servers 2 --workers 2 --epochs 0.5 \
+                        --batch-size 32 --seed 7 --name run --link-rate 200mbit";
 /// See [`SYNC`].
-pub const FEDAVG: &str = "--mode fedavg --model mlp:784-32-10 --servers 2 --workers 2 --clients 20 --fraction 0.2 \
-                          --local-passes 1 --batch 50 --rounds 60 --seed 7 --name run --link-rate 100mbit";
+pub const FEDAVG: &str = "--mode fedavg --model mlp:784-32-10 --servers 2 --workers 2 --clients 20 \
+                          --fraction 0.2 --local-epochs 1 --batch-size 50 --rounds 60 --seed 7 --name run \
+                          --link-rate 100mbit";
 
 /// Resumes a run.
 pub fn resume(run: &Path, more: &str) -> Running {

@@ -33,7 +33,7 @@ const PAUSE: u32 = 5;
 const HANG: Duration = Duration::from_secs(60);
 
 /// Flags for a run that must end without waiting for a lost process. If it waited, it would outlast the test.
-pub const NO_TIMEOUTS: &str = "--join-deadline 3600 --rejoin-deadline 3600";
+pub const NO_TIMEOUTS: &str = "--join-timeout 3600 --rejoin-timeout 3600";
 
 /// The path of a program.
 ///

@@ -20,7 +20,7 @@ fn one_worker_computes_on_the_values_before_its_last_step_on_any_number_of_serve
         let run = |servers: u32, in_flight: u32| {
             let run = folder.path().join(format!("{codec}-{servers}-{in_flight}"));
             let flags =
-                format!("--mode async --in-flight {in_flight} --model softmax --workers 1 --passes 0.2");
+                format!("--mode async --in-flight {in_flight} --model softmax --workers 1 --epochs 0.2");
             train(&run, &format!("{flags} --servers {servers} --push-codec {codec} --pull-codec {codec}"))
                 .end(WITHIN)
                 .well();
@@ -45,7 +45,7 @@ fn one_worker_computes_on_the_values_before_its_last_step_on_any_number_of_serve
 fn a_break_while_a_gradient_is_computed_ahead_changes_nothing() {
     for codec in ["f32", "topk:2%"] {
         let flags = format!(
-            "--mode async --in-flight 2 --model softmax --passes 0.05 --seed 5 --step-time const:50ms --pull-codec {codec}"
+            "--mode async --in-flight 2 --model softmax --epochs 0.05 --seed 5 --step-time const:50ms --pull-codec {codec}"
         );
         let calm = ByHand::start(1, 1, &flags, None).finish();
         let mut run = ByHand::start(1, 1, &flags, Some((&Faults::none(Duration::from_millis(30)), 1)));

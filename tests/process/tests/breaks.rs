@@ -13,7 +13,7 @@ use windlass_process_tests::relay::Faults;
 
 const MILLISECONDS: fn(u64) -> Duration = Duration::from_millis;
 /// Ten steps, and twenty lines about pushes.
-const FLAGS: &str = "--mode sync --model softmax --passes 0.02 --seed 11";
+const FLAGS: &str = "--mode sync --model softmax --epochs 0.02 --seed 11";
 /// A little longer than the transport's idle timeout.
 const BEYOND_IDLE: Duration = Duration::from_millis(11_500);
 

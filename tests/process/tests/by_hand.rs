@@ -11,7 +11,7 @@ fn workers_first_then_servers_gives_the_same_bits_as_the_launcher() {
     let within = Duration::from_secs(120);
     let data = mnist();
     let flags =
-        format!("--model softmax --servers 2 --workers 2 --passes 0.5 --seed 5 --data {}", text(&data));
+        format!("--model softmax --servers 2 --workers 2 --epochs 0.5 --seed 5 --data {}", text(&data));
     let windlass = |arguments: &str| {
         let arguments: Vec<&str> = arguments.split_whitespace().collect();
         start("windlass", &arguments, path)
@@ -57,7 +57,7 @@ fn a_training_in_an_empty_folder_has_its_data_in_the_program() {
     let windlass = |arguments: &str| {
         start("windlass", &arguments.split(' ').collect::<Vec<_>>(), folder.path()).end(within).well()
     };
-    windlass("train -q --model softmax --servers 1 --workers 1 --passes 0.1 --name run");
+    windlass("train -q --model softmax --servers 1 --workers 1 --epochs 0.1 --name run");
     let here = windlass("eval runs/run").stdout;
     assert!(here.contains("of 10000 examples"), "{here}");
     assert_eq!(windlass(&format!("eval runs/run --data {}", text(&mnist()))).stdout, here);

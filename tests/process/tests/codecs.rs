@@ -27,8 +27,8 @@ fn run(folder: &Path, name: String, flags: &str) -> PathBuf {
 fn amount(mode: &str) -> &'static str {
     match mode {
         "fedavg" => "--clients 8 --fraction 0.5 --rounds 3",
-        "fedbuff" | "fedasync" => "--clients 8 --passes 0.1",
-        _ => "--passes 0.1",
+        "fedbuff" | "fedasync" => "--clients 8 --epochs 0.1",
+        _ => "--epochs 0.1",
     }
 }
 
@@ -77,8 +77,8 @@ fn every_codec_trains_in_every_mode_and_with_every_model() {
     for (mode, name) in MODES.into_iter().enumerate() {
         let (amount, little) = match name {
             "fedavg" => ("--clients 8 --fraction 0.5 --rounds 6", "--clients 60 --fraction 0.1 --rounds 2"),
-            "fedbuff" | "fedasync" => ("--clients 8 --passes 2", "--clients 60 --passes 0.5"),
-            _ => ("--passes 2", "--passes 0.5"),
+            "fedbuff" | "fedasync" => ("--clients 8 --epochs 2", "--clients 60 --epochs 0.5"),
+            _ => ("--epochs 2", "--epochs 0.5"),
         };
         // Each codec with a third of the modes, unless more than the usual is asked for.
         for push in (0..PUSHES.len()).filter(|push| is_long() || (mode + push) % 3 == 0) {
@@ -89,7 +89,7 @@ fn every_codec_trains_in_every_mode_and_with_every_model() {
         trains("2nn", mode, push, little, 0.3);
         if is_long() || ["sync", "fedavg"].contains(&name) {
             // Twice as long, since how good it is sooner depends on who pushes when.
-            trains("cnn", mode, push, &little.replace("--passes 0.5", "--passes 1"), 0.3);
+            trains("cnn", mode, push, &little.replace("--epochs 0.5", "--epochs 1"), 0.3);
         }
     }
 }
@@ -98,7 +98,7 @@ fn every_codec_trains_in_every_mode_and_with_every_model() {
 fn what_is_evaluated_midway_is_read_whatever_workers_are_sent() {
     let folder = tempfile::tempdir().unwrap();
     for pull in PULLS {
-        let flags = format!("--mode async --passes 0.5 --evaluate-every 10000 --pull-codec {pull}");
+        let flags = format!("--mode async --epochs 0.5 --evaluate-every 10000 --pull-codec {pull}");
         let summary = summary(&run(folder.path(), format!("evaluated-{pull}"), &flags));
         let evaluations = summary["evaluations"].as_array().unwrap();
         assert!(evaluations.len() >= 4, "{pull}: {evaluations:?}");
@@ -137,7 +137,7 @@ fn factors_end_in_the_bits_of_f32_with_a_fifth_of_its_bytes() {
     let folder = tempfile::tempdir().unwrap();
     let run = |push: &str, cluster: &str| {
         let run = folder.path().join(format!("{push}-{}", cluster.replace(' ', "")));
-        let flags = format!("--model 2nn --mode sync --workers 2 {cluster} --passes 0.2 --push-codec {push}");
+        let flags = format!("--model 2nn --mode sync --workers 2 {cluster} --epochs 0.2 --push-codec {push}");
         train(&run, &flags).end(WITHIN).well();
         (model(&run), summary(&run)["payload_bytes_up"].as_f64().unwrap())
     };
@@ -158,7 +158,7 @@ fn as_many_bytes_go_as_the_codec_says() {
     let scales = 7840_u64.div_ceil(64) + 1;
     for (codec, bytes) in [("f32", 4 * VALUES), ("bf16", 2 * VALUES), ("int8", VALUES + 4 * scales)] {
         let flags = format!(
-            "--mode sync --workers 2 --servers 1 --passes 0.1 --push-codec {codec} --pull-codec {codec}"
+            "--mode sync --workers 2 --servers 1 --epochs 0.1 --push-codec {codec} --pull-codec {codec}"
         );
         let summary = summary(&run(folder.path(), codec.into(), &flags));
         let count = |name: &str| summary[name].as_u64().unwrap();
@@ -176,7 +176,7 @@ fn what_is_0_or_has_not_changed_does_not_travel() {
     for codec in ["f32", "bf16"] {
         let run = folder.path().join(codec);
         let flags =
-            format!("--mode async --workers 1 --passes 0.1 --push-codec {codec} --pull-codec {codec}");
+            format!("--mode async --workers 1 --epochs 0.1 --push-codec {codec} --pull-codec {codec}");
         train(&run, &flags).end(WITHIN).well();
         let summary = summary(&run);
         let share = |way: &str| {
@@ -191,7 +191,7 @@ fn what_is_0_or_has_not_changed_does_not_travel() {
 #[test]
 fn what_is_pulled_in_patches_is_all_of_it_once_and_a_patch_for_each_version() {
     let folder = tempfile::tempdir().unwrap();
-    let flags = "--mode sync --workers 2 --servers 2 --passes 0.2 --pull-codec topk:2%";
+    let flags = "--mode sync --workers 2 --servers 2 --epochs 0.2 --pull-codec topk:2%";
     let summary = summary(&run(folder.path(), "patches".into(), flags));
     let count = |name: &str| summary[name].as_u64().unwrap();
     let steps = count("pushes") / 2;

@@ -10,8 +10,8 @@ fn a_place_that_cannot_be_written_is_refused_at_the_start_and_said_later() {
     let folder = tempfile::tempdir().unwrap();
     let [run, place] = ["run", "place"].map(|name| folder.path().join(name));
     fs::write(&place, "in the way of a folder").unwrap();
-    let sync = SYNC.replace("--passes 0.5", "");
-    let flags = format!("{sync} --passes 1.5 --checkpoint-every 1s --checkpoints {}", text(&place));
+    let sync = SYNC.replace("--epochs 0.5", "");
+    let flags = format!("{sync} --epochs 1.5 --checkpoint-every 1s --checkpoints {}", text(&place));
     train(&run, &flags).end(WITHIN).failed(2, &["cannot store checkpoints in"]);
     assert!(!run.exists(), "the same command can be given again");
     fs::remove_file(&place).unwrap();
@@ -53,7 +53,7 @@ fn a_trained_model_waits_for_room() {
     let mut command =
         vec!["--mount", "sh", "-c", FULL, "sh", text(&windlass), "train", "--data", text(&data)];
     command.extend(
-        "--quiet --model softmax --servers 1 --workers 1 --passes 3 --checkpoint-every 1s".split(' '),
+        "--quiet --model softmax --servers 1 --workers 1 --epochs 3 --checkpoint-every 1s".split(' '),
     );
     let ended = start("/usr/bin/unshare", &command, folder.path()).end(WITHIN);
     let said = fs::read_to_string(folder.path().join("said"))

@@ -16,12 +16,12 @@ const WITHIN: Duration = Duration::from_secs(180);
 /// Modes with what each takes, all of them for some seconds, where need be because links are slow. No step
 /// time is emulated, which a busy machine could not keep.
 const MODES: [&str; 6] = [
-    "sync --model mlp:784-64-10 --passes 2 --link-rate 200mbit",
-    "async --model mlp:784-64-10 --passes 2 --link-rate 200mbit",
-    "ssp --staleness 2 --model mlp:784-64-10 --passes 2 --link-rate 200mbit",
-    "fedavg --model softmax --rounds 40 --clients 20 --cohort 8 --local-passes 1 --local-rate 0.1",
-    "softsync --buffer 3 --model mlp:784-64-10 --passes 2 --link-rate 200mbit",
-    "fedasync --model softmax --clients 20 --passes 16 --local-passes 1 --local-rate 0.1",
+    "sync --model mlp:784-64-10 --epochs 2 --link-rate 200mbit",
+    "async --model mlp:784-64-10 --epochs 2 --link-rate 200mbit",
+    "ssp --staleness 2 --model mlp:784-64-10 --epochs 2 --link-rate 200mbit",
+    "fedavg --model softmax --rounds 40 --clients 20 --cohort 8 --local-epochs 1 --local-lr 0.1",
+    "softsync --buffer 3 --model mlp:784-64-10 --epochs 2 --link-rate 200mbit",
+    "fedasync --model softmax --clients 20 --epochs 16 --local-epochs 1 --local-lr 0.1",
 ];
 const COMMON: &str = "--servers 2 --membership elastic --restarts 0";
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use windlass_process_tests::{child, model, pushes, send, summary, train};
 
-const SYNC: &str = "--mode sync --model 2nn --servers 2 --workers 3 --passes 0.5 --seed 7 --name equal";
+const SYNC: &str = "--mode sync --model 2nn --servers 2 --workers 3 --epochs 0.5 --seed 7 --name equal";
 const WITHIN: Duration = Duration::from_secs(120);
 
 #[test]
@@ -36,7 +36,7 @@ fn two_runs_of_one_seed_end_in_the_same_bytes_and_so_does_one_whose_worker_is_ki
 fn the_stored_plan_repeats_the_run_and_the_number_of_shards_does_not_matter() {
     let folder = tempfile::tempdir().unwrap();
     let [first, again, shards] = ["first", "again", "shards"].map(|name| folder.path().join(name));
-    train(&first, "--mode sync --model softmax --servers 1 --workers 2 --passes 0.5 --seed 3")
+    train(&first, "--mode sync --model softmax --servers 1 --workers 2 --epochs 0.5 --seed 3")
         .end(WITHIN)
         .well();
     let plan = first.join("plan.toml");
@@ -45,7 +45,7 @@ fn the_stored_plan_repeats_the_run_and_the_number_of_shards_does_not_matter() {
     windlass_process_tests::start("windlass", &arguments, folder.path()).end(WITHIN).well();
     assert_eq!(model(&first), model(&again));
     let more =
-        "--mode sync --model softmax --servers 2 --shards-per-server 2 --workers 2 --passes 0.5 --seed 3";
+        "--mode sync --model softmax --servers 2 --shards-per-server 2 --workers 2 --epochs 0.5 --seed 3";
     train(&shards, more).end(WITHIN).well();
     assert_eq!(model(&first), model(&shards));
 }

@@ -13,7 +13,7 @@ use serde_json::Value;
 use windlass_process_tests::{NO_TIMEOUTS, child, events, model, pushes, send, summary, train};
 
 const WITHIN: Duration = Duration::from_secs(120);
-const SPREAD: &str = "--mode fedavg --model softmax --clients 12 --fraction 0.5 --rounds 6 --batch 10 \
+const SPREAD: &str = "--mode fedavg --model softmax --clients 12 --fraction 0.5 --rounds 6 --batch-size 10 \
                       --partition dirichlet:1";
 
 /// Every line of a run's log.
@@ -81,7 +81,7 @@ fn the_result_does_not_depend_on_workers_servers_or_hosting() {
     let seed = run("seed", &format!("{SPREAD} --workers 2 --servers 2 --seed 2"));
     assert_ne!(rounds, cohorts(&seed), "another seed asks others");
     assert!(bytes != model(&seed), "and learns something else");
-    let sync = "--mode sync --model softmax --clients 12 --partition dirichlet:1 --passes 0.1 --workers 2";
+    let sync = "--mode sync --model softmax --clients 12 --partition dirichlet:1 --epochs 0.1 --workers 2";
     assert!(bytes != model(&run("sync", sync)));
 }
 
@@ -143,10 +143,12 @@ fn a_worker_that_dies_for_good_ends_the_run_by_name_unless_there_is_a_quorum() {
 fn fedavg_with_one_whole_step_is_a_step_of_synchronous_sgd() {
     let folder = tempfile::tempdir().unwrap();
     let [federated, sync] = ["federated", "sync"].map(|name| folder.path().join(name));
-    let once = "--mode fedavg --model 2nn --clients 2 --fraction 1 --local-steps 1 --batch inf --rounds 1";
-    train(&federated, &format!("{once} --local-rate 0.1 --workers 2")).end(WITHIN).well();
-    let once = "--mode sync --model 2nn --workers 2 --batch 30000 --rate 0.1 --schedule constant --warm-up 0";
-    train(&sync, &format!("{once} --passes 1")).end(WITHIN).well();
+    let once =
+        "--mode fedavg --model 2nn --clients 2 --fraction 1 --local-steps 1 --batch-size inf --rounds 1";
+    train(&federated, &format!("{once} --local-lr 0.1 --workers 2")).end(WITHIN).well();
+    let once =
+        "--mode sync --model 2nn --workers 2 --batch-size 30000 --lr 0.1 --schedule constant --warmup 0";
+    train(&sync, &format!("{once} --epochs 1")).end(WITHIN).well();
     for run in [&federated, &sync] {
         let found = ["steps", "examples"].map(|count| summary(run)[count].as_u64().unwrap());
         assert_eq!(found, [1, 60_000], "{}", run.display());
@@ -167,7 +169,7 @@ fn fedavg_with_one_whole_step_is_a_step_of_synchronous_sgd() {
 #[test]
 fn who_drops_out_follows_from_the_seed_and_is_counted() {
     let folder = tempfile::tempdir().unwrap();
-    let rounds = "--mode fedavg --model softmax --clients 10 --fraction 1 --rounds 8 --dropout 0.3";
+    let rounds = "--mode fedavg --model softmax --clients 10 --fraction 1 --rounds 8 --client-dropout 0.3";
     let runs = [2, 3].map(|workers| {
         let run = folder.path().join(workers.to_string());
         train(&run, &format!("{rounds} --workers {workers} --servers 2")).end(WITHIN).well();

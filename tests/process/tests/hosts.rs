@@ -33,7 +33,7 @@ impl Cluster {
         for arguments in [
             format!("identities --out ids --servers {servers} --workers {workers}"),
             format!(
-                "plan --model mlp:784-32-10 --batch 32 --seed 7 --name run --out plan.toml --data {} \
+                "plan --model mlp:784-32-10 --batch-size 32 --seed 7 --name run --out plan.toml --data {} \
                  --servers {servers} --workers {workers} {flags}",
                 text(&data)
             ),
@@ -108,8 +108,8 @@ fn lost(run: &Path) -> usize {
 #[ignore = "needs root and iproute2 to create network namespaces"]
 fn a_scheduler_that_ends_all_processes_costs_the_last_moments_at_most() {
     for (servers, flags) in [
-        (2, "--mode async --passes 0.3 --link-rate 100mbit"),
-        (1, "--mode sync --passes 0.2 --link-rate 100mbit --push-codec int8"),
+        (2, "--mode async --epochs 0.3 --link-rate 100mbit"),
+        (1, "--mode sync --epochs 0.2 --link-rate 100mbit --push-codec int8"),
     ] {
         let mut cluster = Cluster::start(servers, 2, &format!("{flags} --checkpoint-every 1000s"));
         let run = cluster.run();
@@ -140,7 +140,7 @@ fn whoever_is_lost_comes_back_or_is_named() {
 }
 
 fn a_host_is_cut_off() {
-    let mut cluster = Cluster::start(2, 3, &format!("--mode sync --passes 0.06 {SLOW}"));
+    let mut cluster = Cluster::start(2, 3, &format!("--mode sync --epochs 0.06 {SLOW}"));
     pushes(&cluster.run(), 30);
     cluster.hosts.cut(1);
     until("it is named", || cluster.top().contains("check whether server 1 at 10.78.0.2").then_some(()));
@@ -151,7 +151,7 @@ fn a_host_is_cut_off() {
 }
 
 fn the_first_host_is_cut_off() {
-    let mut cluster = Cluster::start(2, 3, &format!("--mode async --passes 0.1 --replicas 1 {SLOW}"));
+    let mut cluster = Cluster::start(2, 3, &format!("--mode async --epochs 0.1 --replicas 1 {SLOW}"));
     let run = cluster.run();
     in_time(&run, "both standbys have all", || (count_of("replicated", &log(&run)) == 2).then_some(()));
     cluster.hosts.cut(0);
@@ -163,7 +163,7 @@ fn the_first_host_is_cut_off() {
 
 /// Its name is that of its old host for some time, as with a pod that is made anew.
 fn the_first_server_moves() {
-    let flags = "--mode fedavg --clients 20 --fraction 0.3 --local-passes 1 --rounds 12";
+    let flags = "--mode fedavg --clients 20 --fraction 0.3 --local-epochs 1 --rounds 12";
     let mut cluster = Cluster::start(2, 3, &format!("{flags} {SLOW}"));
     pushes(&cluster.run(), 30);
     cluster.servers[0].kill();
@@ -174,7 +174,7 @@ fn the_first_server_moves() {
 }
 
 fn a_worker_stays_away() {
-    let mut cluster = Cluster::start(2, 3, &format!("--mode async --passes 10 --rejoin-deadline 2 {SLOW}"));
+    let mut cluster = Cluster::start(2, 3, &format!("--mode async --epochs 10 --rejoin-timeout 2 {SLOW}"));
     pushes(&cluster.run(), 30);
     cluster.workers.remove(1).kill();
     let server = cluster.servers.remove(0).end(WITHIN);
@@ -184,7 +184,7 @@ fn a_worker_stays_away() {
 #[test]
 #[ignore = "needs root and iproute2 to create network namespaces"]
 fn a_standby_on_the_first_server_is_filled_and_saves_the_run() {
-    let flags = "--mode async --passes 0.2 --link-rate 50mbit --replicas 1 --checkpoint-every never";
+    let flags = "--mode async --epochs 0.2 --link-rate 50mbit --replicas 1 --checkpoint-every never";
     let mut cluster = Cluster::start(2, 2, flags);
     let run = cluster.run();
     in_time(&run, "both standbys have all", || (count_of("replicated", &log(&run)) == 2).then_some(()));
@@ -196,7 +196,7 @@ fn a_standby_on_the_first_server_is_filled_and_saves_the_run() {
 #[test]
 #[ignore = "needs root and iproute2 to create network namespaces"]
 fn a_standby_that_cannot_be_filled_is_named() {
-    let mut cluster = Cluster::new(2, 1, "--mode async --passes 100 --link-rate 100mbit --replicas 1");
+    let mut cluster = Cluster::new(2, 1, "--mode async --epochs 100 --link-rate 100mbit --replicas 1");
     let ended = cluster.server(0, 0, "--advertise 0.0.0.0:7171").end(WITHIN);
     ended.failed(2, &["--advertise 0.0.0.0:7171"]);
     cluster.begin(2, 1, "--advertise 10.78.0.99:7171");
@@ -212,7 +212,7 @@ fn a_standby_that_cannot_be_filled_is_named() {
 #[test]
 #[ignore = "needs root and iproute2 to create network namespaces"]
 fn a_server_is_found_at_the_address_that_its_name_has_now() {
-    let cluster = Cluster::new(2, 1, "--mode async --passes 0.2");
+    let cluster = Cluster::new(2, 1, "--mode async --epochs 0.2");
     cluster.hosts.rename(0, 2);
     let processes = [cluster.server(1, 1, ""), cluster.worker(0)];
     let first = cluster.server(0, 0, "");

@@ -15,7 +15,7 @@ fn a_worker_killed_in_async_or_ssp_comes_back_and_every_push_counts_once_or_is_v
     for mode in ["--mode async", "--mode ssp --staleness 2"] {
         let folder = tempfile::tempdir().unwrap();
         let run = folder.path().join("run");
-        let running = train(&run, &format!("{mode} --model 2nn --servers 2 --workers 3 --passes 1"));
+        let running = train(&run, &format!("{mode} --model 2nn --servers 2 --workers 3 --epochs 1"));
         let worker = child(running.id(), "worker-2", None);
         pushes(&run, 100);
         send(worker, Signal::KILL);
@@ -43,7 +43,7 @@ fn without_restarts_all_stop_and_say_who_is_missing() {
         let folder = tempfile::tempdir().unwrap();
         let run = folder.path().join("run");
         let running =
-            train(&run, &format!("--mode {mode} --model 2nn --workers 2 --passes 1000 --restarts 0"));
+            train(&run, &format!("--mode {mode} --model 2nn --workers 2 --epochs 1000 --restarts 0"));
         let worker = child(running.id(), "worker-1", None);
         pushes(&run, 20);
         let killed = Instant::now();
@@ -60,7 +60,7 @@ fn without_restarts_all_stop_and_say_who_is_missing() {
 fn without_checkpoints_a_server_that_dies_ends_the_run_by_name() {
     let folder = tempfile::tempdir().unwrap();
     let run = folder.path().join("run");
-    let flags = "--mode sync --model 2nn --servers 2 --workers 2 --passes 1000 --checkpoint-every never";
+    let flags = "--mode sync --model 2nn --servers 2 --workers 2 --epochs 1000 --checkpoint-every never";
     let running = train(&run, &format!("{flags} {NO_TIMEOUTS}"));
     let server = child(running.id(), "server-1", None);
     pushes(&run, 20);
@@ -72,7 +72,7 @@ fn without_checkpoints_a_server_that_dies_ends_the_run_by_name() {
 fn ctrl_c_ends_every_child() {
     let folder = tempfile::tempdir().unwrap();
     let run = folder.path().join("run");
-    let running = train(&run, "--mode async --model 2nn --servers 2 --workers 2 --passes 1000");
+    let running = train(&run, "--mode async --model 2nn --servers 2 --workers 2 --epochs 1000");
     let names = ["server-0", "server-1", "worker-0", "worker-1"];
     let children = names.map(|name| child(running.id(), name, None));
     pushes(&run, 20);
@@ -92,7 +92,7 @@ fn a_run_outlives_its_terminal_if_it_was_started_so() {
         let run = folder.path().join(format!("run-{ignored}"));
         let (windlass, data) = (program("windlass"), mnist());
         let command = format!(
-            "{} train --data {} --run-dir {} --mode async --model softmax --servers 1 --workers 1 --passes 0.3 \
+            "{} train --data {} --run-dir {} --mode async --model softmax --servers 1 --workers 1 --epochs 0.3 \
              --link-rate 50mbit",
             text(&windlass),
             text(&data),
@@ -118,7 +118,7 @@ fn a_run_outlives_its_terminal_if_it_was_started_so() {
 fn children_do_not_outlive_a_launcher_that_is_killed() {
     let folder = tempfile::tempdir().unwrap();
     let run = folder.path().join("run");
-    let running = train(&run, "--mode async --model softmax --servers 1 --workers 1 --passes 1000");
+    let running = train(&run, "--mode async --model softmax --servers 1 --workers 1 --epochs 1000");
     let children = ["server-0", "worker-0"].map(|name| child(running.id(), name, None));
     pushes(&run, 20);
     running.signal(Signal::KILL);

@@ -13,7 +13,7 @@ use windlass_process_tests::relay::Faults;
 use windlass_process_tests::schedule::is_long;
 
 /// Ten steps.
-const SYNC: &str = "--mode sync --model 2nn --passes 0.02 --seed 11 --step-time const:100ms";
+const SYNC: &str = "--mode sync --model 2nn --epochs 0.02 --seed 11 --step-time const:100ms";
 /// A little longer than the transport's idle timeout.
 const BEYOND_IDLE: Duration = Duration::from_millis(11_500);
 
@@ -65,7 +65,7 @@ fn sync_ends_in_the_same_bytes_with_overlap_and_without() {
 
 #[test]
 fn so_does_a_convolutional_network() {
-    let flags = "--mode sync --model cnn --batch 4 --passes 0.0008 --seed 11 --step-time const:1500ms";
+    let flags = "--mode sync --model cnn --batch-size 4 --epochs 0.0008 --seed 11 --step-time const:1500ms";
     equal_with_and_without(2, flags);
 }
 

@@ -14,8 +14,8 @@ use windlass_process_tests::relay::{Counts, Faults};
 use windlass_process_tests::schedule::{Draws, seeds};
 
 const SECONDS: fn(u64) -> Duration = Duration::from_secs;
-const SYNC: &str = "--mode sync --model softmax --passes 0.4 --seed 11";
-const ASYNC: &str = "--mode async --model softmax --passes 0.4 --seed 11";
+const SYNC: &str = "--mode sync --model softmax --epochs 0.4 --seed 11";
+const ASYNC: &str = "--mode async --model softmax --epochs 0.4 --seed 11";
 /// Longer than the transport's idle timeout.
 const BEYOND_IDLE: Duration = Duration::from_secs(12);
 

@@ -16,14 +16,15 @@ use windlass_process_tests::{
 };
 
 const WITHIN: Duration = Duration::from_secs(300);
-const SYNC: &str =
-    "--mode sync --model mlp:784-100-10 --servers 2 --replicas 1 --workers 2 --batch 32 --seed 7 --name run";
-const ASYNC: &str =
-    "--mode async --model mlp:784-100-10 --servers 2 --replicas 1 --workers 3 --batch 32 --seed 7 --name run";
+const SYNC: &str = "--mode sync --model mlp:784-100-10 --servers 2 --replicas 1 --workers 2 \
+                    --batch-size 32 --seed 7 --name run";
+const ASYNC: &str = "--mode async --model mlp:784-100-10 --servers 2 --replicas 1 --workers 3 \
+                     --batch-size 32 --seed 7 --name run";
 /// Over links, where values are on their way before the standby has confirmed, with pushes that it is told of
 /// as encoded.
-const FEDAVG: &str = "--mode fedavg --model mlp:784-32-10 --servers 2 --replicas 1 --workers 2 --clients 20 --fraction 0.2 \
-                      --local-passes 1 --batch 50 --seed 7 --name run --link-rate 100mbit --push-codec int8-stochastic";
+const FEDAVG: &str = "--mode fedavg --model mlp:784-32-10 --servers 2 --replicas 1 --workers 2 \
+                      --clients 20 --fraction 0.2 --local-epochs 1 --batch-size 50 --seed 7 --name run \
+                      --link-rate 100mbit --push-codec int8-stochastic";
 
 /// The log since the run went on last, in one way or the other.
 fn since_gone_on(log: &str) -> &str {
@@ -82,7 +83,7 @@ fn killed(folder: &Path, flags: &str, every: u64) -> (PathBuf, Vec<f64>) {
 /// As many passes over the data as so many kills take.
 fn passes(flags: &str) -> String {
     let times = seeds(3);
-    format!("{flags} --passes {}", (times.end - times.start).div_ceil(5) * 3)
+    format!("{flags} --epochs {}", (times.end - times.start).div_ceil(5) * 3)
 }
 
 /// Values go down in patches, so that a standby that is filled later needs the most vectors that a shard can
@@ -119,7 +120,7 @@ fn no_push_of_async_is_lost_or_doubled_when_servers_are_killed() {
 fn a_worker_that_is_killed_takes_no_standby_with_it() {
     let folder = tempfile::tempdir().unwrap();
     let run = folder.path().join("run");
-    let mut running = train(&run, &format!("{ASYNC} --push-codec topk:1% --passes 4 --restarts 5"));
+    let mut running = train(&run, &format!("{ASYNC} --push-codec topk:1% --epochs 4 --restarts 5"));
     for worker in ["worker-0", "worker-1"] {
         until_full(&run, &mut running, 200);
         let before = count_of("membership", &log(&run));
@@ -152,7 +153,7 @@ fn a_federated_run_whose_servers_are_killed_ends_in_the_same_bytes() {
 fn who_is_killed_before_its_standby_has_all_costs_a_checkpoint() {
     let folder = tempfile::tempdir().unwrap();
     let [whole, run] = ["whole", "run"].map(|name| folder.path().join(name));
-    let flags = format!("{SYNC} --passes 2");
+    let flags = format!("{SYNC} --epochs 2");
     train(&whole, &flags).end(WITHIN).well();
     let mut running = train(&run, &format!("{flags} --checkpoint-every 40steps --restarts 9"));
     until_full(&run, &mut running, 300);
@@ -186,7 +187,7 @@ fn a_server_is_emptied_while_the_training_goes_on() {
     let folder = tempfile::tempdir().unwrap();
     let run = folder.path().join("run");
     let flags = ASYNC.replace("--servers 2", "--servers 3");
-    let running = train(&run, &format!("{flags} --push-codec bf16 --passes 2"));
+    let running = train(&run, &format!("{flags} --push-codec bf16 --epochs 2"));
     in_time(&run, "standbys that have all", || (count(&lines(&run), "replicated") == 3).then_some(()));
     let drain = |server| start("windlass", &["drain", server, text(&run)], folder.path()).end(WITHIN);
     drain("0").failed(5, &["it runs the coordinator"]);

@@ -39,7 +39,7 @@ fn mean_staleness_of_five_workers_is_four_and_of_one_is_none() {
     let folder = tempfile::tempdir().unwrap();
     let five = folder.path().join("five");
     let within = Duration::from_secs(180);
-    train(&five, "--mode async --model softmax --servers 1 --workers 5 --passes 6").end(within).well();
+    train(&five, "--mode async --model softmax --servers 1 --workers 5 --epochs 6").end(within).well();
     let (mean, fewest) = mean_staleness(&five, 5);
     println!("5 workers: mean staleness {mean:.4}, at least {fewest} pushes each");
     assert!(fewest >= 500, "only {fewest} pushes of the slowest worker");
@@ -53,7 +53,7 @@ fn mean_staleness_of_five_workers_is_four_and_of_one_is_none() {
     assert!((summary(&five)["staleness_mean"].as_f64().unwrap() - overall).abs() < 1e-9);
 
     let one = folder.path().join("one");
-    train(&one, "--mode async --model softmax --servers 1 --workers 1 --passes 0.5").end(within).well();
+    train(&one, "--mode async --model softmax --servers 1 --workers 1 --epochs 0.5").end(within).well();
     assert_eq!(mean_staleness(&one, 1).0, 0.0);
 }
 
@@ -64,7 +64,7 @@ fn backup_workers_go_on_where_shards_are_a_step_apart() {
     let folder = tempfile::tempdir().unwrap();
     for seed in 1..=3 {
         let run = folder.path().join(format!("backup-{seed}"));
-        let mode = "--mode sync --backup 1 --model softmax --servers 3 --workers 4 --passes 2";
+        let mode = "--mode sync --backup 1 --model softmax --servers 3 --workers 4 --epochs 2";
         train(&run, &format!("{mode} --seed {seed}")).end(Duration::from_secs(60)).well();
         let summary = summary(&run);
         let (pushes, late) = (summary["pushes"].as_u64().unwrap(), summary["pushes_late"].as_u64().unwrap());
@@ -83,7 +83,7 @@ fn backup_workers_go_on_where_shards_are_a_step_apart() {
 fn ssp_keeps_its_bound_and_learns() {
     let folder = tempfile::tempdir().unwrap();
     let run = folder.path().join("ssp");
-    let arguments = "--mode ssp --staleness 2 --model 2nn --servers 2 --workers 3 --passes 1 --batch 32";
+    let arguments = "--mode ssp --staleness 2 --model 2nn --servers 2 --workers 3 --epochs 1 --batch-size 32";
     train(&run, arguments).end(Duration::from_secs(180)).well();
     // A worker at step t has seen the values that were released when the slowest was at t - 2 at least: no
     // push of one worker comes before a push of another that lies more than three steps back.

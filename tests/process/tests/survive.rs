@@ -14,8 +14,8 @@ use windlass_process_tests::{
     summary, text, train,
 };
 
-const ASYNC: &str = "--mode async --model mlp:784-32-10 --servers 2 --workers 3 --passes 0.5 --batch 32 --seed 7 --name run \
-                     --link-rate 100mbit";
+const ASYNC: &str = "--mode async --model mlp:784-32-10 --servers 2 --workers 3 --epochs 0.5 \
+                     --batch-size 32 --seed 7 --name run --link-rate 100mbit";
 
 #[test]
 fn a_sync_run_that_is_killed_again_and_again_ends_in_the_same_bytes() {
@@ -52,7 +52,7 @@ fn all_go_back_together_when_a_server_is_killed() {
     let [whole, killed] = ["whole", "killed"].map(|name| folder.path().join(name));
     // The log is late while much else is written to the disk, and the third to be killed must still be there:
     // all are killed early.
-    let flags = SYNC.replace("--passes 0.5", "--passes 1");
+    let flags = SYNC.replace("--epochs 0.5", "--epochs 1");
     train(&whole, &flags).end(WITHIN).well();
     let running = train(&killed, &format!("{flags} --checkpoint-every 20steps --restarts 3"));
     for role in ["server-1", "server-0", "server-1"] {
@@ -107,7 +107,7 @@ fn who_is_to_be_started_for_two_reasons_is_started_once() {
 #[test]
 fn a_checkpoint_of_two_servers_restores_on_others_and_a_damaged_one_is_passed_over() {
     let folder = tempfile::tempdir().unwrap();
-    let adam = format!("{SYNC} --optimizer adam --rate 0.001");
+    let adam = format!("{SYNC} --optimizer adam --lr 0.001");
     let [whole, run] = ["whole", "run"].map(|name| folder.path().join(name));
     train(&whole, &adam).end(WITHIN).well();
     let running = train(&run, &format!("{adam} --checkpoint-every 100steps --keep 3"));

@@ -61,8 +61,7 @@ fn a_table_is_learned_as_it_is_and_new_rows_are_matched_by_name() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path();
     folder_of(&path.join("data"), &[0, 1, 2, 3], &rows(300, 0));
-    let train =
-        "train -q --data data --model mlp:3-8-3 --batch 10 --passes 20 --servers 1 --workers 2 --run-dir";
+    let train = "train -q --data data --model mlp:3-8-3 --batch-size 10 --epochs 20 --servers 1 --workers 2 --run-dir";
     windlass(path, &format!("{train} run")).well();
     let learned = summary(&path.join("run"))["test_accuracy"].as_f64().unwrap();
     assert!(learned > 0.95, "{learned}");
@@ -171,7 +170,7 @@ fn an_owner_with_unknown_classes_is_refused_by_name() {
     workers.pop().unwrap().failed(3, &["label Eiche does not occur in the plan"]);
     assert_ne!(server.code, Some(0));
     // Where the rounds need only one of them, the other goes on.
-    let (mut workers, server) = owners(path, "quorum", "--quorum 1 --rejoin-deadline 2", &["a", "b"]);
+    let (mut workers, server) = owners(path, "quorum", "--quorum 1 --rejoin-timeout 2", &["a", "b"]);
     workers.pop().unwrap().failed(3, &["label Eiche does not occur in the plan"]);
     workers.pop().unwrap().well();
     server.well();
@@ -188,7 +187,7 @@ fn a_run_with_a_quorum_begins_without_an_owner_that_was_rejected_before_the_othe
     other[0][3] = "elm".into();
     folder_of(&path.join("a"), &[0, 1, 2, 3], &all[..80]);
     folder_of(&path.join("b"), &[0, 1, 2, 3], &other);
-    let flags = format!("--quorum 1 --scale none --local-rate 1e-9 {NO_TIMEOUTS}");
+    let flags = format!("--quorum 1 --scale none --local-lr 1e-9 {NO_TIMEOUTS}");
     let (server, worker) = serve(path, "run", &flags, &["a", "b"]);
     worker(1).end(WITHIN).failed(3, &["elm"]);
     worker(0).end(WITHIN).well();

@@ -17,8 +17,8 @@ use windlass_process_tests::{model, summary};
 
 const WORKERS: u64 = 3;
 // They wait for their links most of the time, and so take as long on a fast machine as on a busy one.
-const SYNC: &str = "--mode sync --model mlp:784-32-10 --passes 1 --seed 5 --link-rate 100mbit";
-const ASYNC: &str = "--mode async --model mlp:784-32-10 --passes 2 --seed 5 --link-rate 50mbit";
+const SYNC: &str = "--mode sync --model mlp:784-32-10 --epochs 1 --seed 5 --link-rate 100mbit";
+const ASYNC: &str = "--mode async --model mlp:784-32-10 --epochs 2 --seed 5 --link-rate 50mbit";
 const FEDAVG: &str =
     "--mode fedavg --model mlp:784-32-10 --clients 30 --fraction 0.4 --rounds 10 --seed 5 --link-rate 10mbit";
 /// Lines about pushes between two disturbances: of over 900 where each batch is a push, and of 120 in rounds,
