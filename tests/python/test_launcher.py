@@ -39,7 +39,7 @@ def test_a_script_that_reports_only_a_loss_gets_no_accuracy_or_perplexity(worksp
     output = done.stdout + done.stderr
     assert "perplexity" not in output
     assert "accuracy" not in output
-    (best,) = [line for line in done.stdout.splitlines() if re.search(r"\bbest\b(?!\.safetensors)", line)]
+    (best,) = [line for line in done.stdout.splitlines() if "best.safetensors" in line]
     assert "%" not in best
     assert re.search(r"loss.* 0\.25", best)
 
@@ -213,7 +213,7 @@ def test_join_resumes_with_the_same_quorum_command(workspace):
     for node in workspace.join(FEDERATED, flags, nodes=3):
         node.finish()
     assert workspace.model()["parameter0"] == pytest.approx(100)
-    assert workspace.events("went on")
+    assert workspace.events("restored")
 
 
 def test_join_rejects_changed_cohort_flags_on_resume(workspace):
