@@ -51,9 +51,7 @@ fn write(directory: &Path, plan: &Plan) -> io::Result<()> {
             file.scalar(at_us, point.position.examples, "train/loss", loss)?;
         }
     }
-    evaluations.iter().try_for_each(|evaluation| {
-        file.evaluation(&serde_json::from_value(serde_json::to_value(evaluation)?)?)
-    })
+    evaluations.iter().try_for_each(|evaluation| file.evaluation(evaluation))
 }
 
 #[cfg(test)]
