@@ -14,7 +14,7 @@ fn a_run_says_how_near_it_came_to_what_was_measured() {
         let all: Vec<&str> = arguments.split_whitespace().chain(["--data", text(&data)]).collect();
         start_with(&[("XDG_CACHE_HOME", text(&cache))], "windlass", &all, folder.path()).end(WITHIN).well()
     };
-    let recipe = "--mode async --model softmax --workers 2 --servers 1 --passes 0.2";
+    let recipe = "--mode async --model softmax --workers 2 --servers 1 --epochs 0.2";
     let before = windlass(&format!("train --quiet {recipe} --run-dir before"));
     assert!(before.stdout.contains("windlass bench machine --plan before/plan.toml"), "{}", before.stdout);
     assert!(summary(&folder.path().join("before")).get("limit").is_none());
@@ -33,7 +33,7 @@ fn a_run_says_how_near_it_came_to_what_was_measured() {
     assert!((number("/pushes_per_s") / most - 1.0).abs() < 1e-9 && number("/share") > 0.0, "{limit}");
 
     // Another batch is another limit.
-    let other = windlass(&format!("train --quiet {recipe} --batch 32 --run-dir other"));
+    let other = windlass(&format!("train --quiet {recipe} --batch-size 32 --run-dir other"));
     assert!(other.stdout.contains("windlass bench machine"), "{}", other.stdout);
 }
 
@@ -41,7 +41,7 @@ fn a_run_says_how_near_it_came_to_what_was_measured() {
 fn a_run_over_slow_links_is_set_beside_those() {
     let folder = tempfile::tempdir().unwrap();
     let data = mnist();
-    let recipe = "train --quiet --mode async --model softmax --workers 2 --servers 1 --passes 0.05 --link-rate 2mbit --run-dir run";
+    let recipe = "train --quiet --mode async --model softmax --workers 2 --servers 1 --epochs 0.05 --link-rate 2mbit --run-dir run";
     let all: Vec<&str> = recipe.split_whitespace().chain(["--data", text(&data)]).collect();
     start("windlass", &all, folder.path()).end(WITHIN).well();
     let limit = summary(&folder.path().join("run"))["limit"].clone();

@@ -19,7 +19,7 @@ fn a_run_takes_half_of_what_its_plan_says_or_more_and_never_all() {
     let folder = tempfile::tempdir().unwrap();
     let run = folder.path().join("run");
     let data = mnist();
-    let flags = "--model mlp:784-1600-1600-10 --servers 1 --workers 2 --batch 10 --passes 0.5";
+    let flags = "--model mlp:784-1600-1600-10 --servers 1 --workers 2 --batch-size 10 --epochs 0.5";
     let arguments: Vec<&str> = ["plan", "--data", text(&data)].into_iter().chain(flags.split(' ')).collect();
     let said = start("windlass", &arguments, folder.path()).end(Duration::from_secs(30)).well().stderr;
     let (_, said) = said.split_once("estimated peak memory: ").unwrap();
