@@ -36,7 +36,7 @@ const EXAMPLES: [(&str, &str); 14] = [
         "srun windlass join runs/digits --model cnn
          srun windlass join runs/mine -- python train.py
          mpirun --bind-to none windlass join runs/digits --mode async
-         WINDLASS_RANK=0 windlass join runs/digits --workers 2  # and 1 on the other node",
+         WINDLASS_RANK=0 windlass join runs/digits --workers 2",
     ),
     (
         "compare",

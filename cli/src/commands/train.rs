@@ -43,6 +43,7 @@ pub(super) async fn launch(
     interrupts: &mut Interrupts,
 ) -> Outcome<()> {
     let (started, is_json) = (options.started, options.json);
+    let is_resumed = matches!(start, Start::Resume(_));
     let run = launcher::prepare(config, start, options, interrupts).await?;
     let (plan, directory) = (run.planned.plan.clone(), run.directory.clone());
     if with_dashboard {
@@ -62,7 +63,8 @@ pub(super) async fn launch(
     let (servers, workers) =
         (counted(plan.cluster.servers, "server"), counted(plan.cluster.workers, "worker"));
     let elapsed = time(started.elapsed().unwrap_or_default().as_secs_f64());
-    let (table, next_steps) = (format_summary(&summary), next_steps(config, &plan, &directory, &summary));
+    let (table, next_steps) =
+        (format_summary(&summary), next_steps(config, &plan, &directory, &summary, is_resumed));
     print(&format!(
         "{name}, {}, {servers}, {workers}: finished in {elapsed}\n{table}\n{next_steps}",
         plan.mode
@@ -70,19 +72,25 @@ pub(super) async fn launch(
 }
 
 /// Where the results are, and the commands that are likely to be useful next.
-fn next_steps(config: &RunConfig, plan: &Plan, directory: &Path, summary: &Summary) -> String {
+fn next_steps(
+    config: &RunConfig,
+    plan: &Plan,
+    directory: &Path,
+    summary: &Summary,
+    is_resumed: bool,
+) -> String {
     let (run, plan_file) = (shell::path(directory), shell::path(&directory.join(PLAN_FILE)));
     let repeat = match config.workload.script() {
         // A plan does not contain a script's initial parameters.
-        Some(_) => shell::own_command_line(),
+        Some(_) => (!is_resumed).then(shell::own_command_line),
         None => {
             let init_from =
                 config.init_from.as_deref().map(|model| format!(" --init-from {}", shell::path(model)));
-            format!(
+            Some(format!(
                 "windlass train --plan {plan_file}{}{}",
                 init_from.unwrap_or_default(),
                 config.workload.arguments()
-            )
+            ))
         }
     };
     let lacks_limit = summary.launcher.limit.is_none() && limit::is_measurable(plan);
@@ -90,7 +98,7 @@ fn next_steps(config: &RunConfig, plan: &Plan, directory: &Path, summary: &Summa
         ("Run directory:", Some(run.clone())),
         ("Best model:", best_model(directory, summary)),
         ("Evaluate:", is_built_in(&plan.model.name).then(|| format!("windlass eval {run}"))),
-        ("Repeat:", Some(repeat)),
+        ("Repeat:", repeat),
         ("Peak throughput:", lacks_limit.then(|| format!("windlass bench machine --plan {plan_file}"))),
     ];
     lines.into_iter().filter_map(|(label, value)| Some(format!("{label:<17}{}\n", value?))).collect()

@@ -134,7 +134,7 @@ fn a_rate_that_diverges_is_a_row() {
     assert!(outcomes[0] == "completed" && outcomes[2] == "completed", "{outcomes:?}");
     let reason = outcomes[1]["diverged"]["reason"].as_str().unwrap();
     assert!(reason.contains("NaN") || reason.contains("inf"), "{reason}");
-    let sheet = fs::read_to_string(out.join("report.csv")).unwrap();
+    let sheet = fs::read_to_string(out.join("report.csv")).unwrap().replace('"', "");
     assert!(sheet.lines().any(|line| line.starts_with("sync,1000,true,1,diverged,")), "{sheet}");
     let again = compare(&format!("{arguments} --mode-lrs sync=1000"), &out);
     assert_eq!(again.stderr.matches("(cached)").count(), 3, "{}", again.stderr);

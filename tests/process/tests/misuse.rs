@@ -63,7 +63,7 @@ fn wrong_flags_of_federated_training_and_emulation() {
     fedavg("--clients 20000 --partition dirichlet-class:0.1", &["20000 clients need 200000", "60000"]);
     fedavg("--clients 5 --target 2", &["--target", "at most 1"]);
     fedavg("--clients 5 --rounds 2 --epochs 3", &["--rounds", "--epochs", "one of them"]);
-    fedavg("--clients 5 --client-dropout 1", &["--client-dropout is 1"]);
+    fedavg("--clients 5 --client-dropout 1", &["`--client-dropout` cannot be 1"]);
     fedavg("--clients 5 --slow-workers 1", &["--slow-workers", "--step-time"]);
     fedavg("--clients 5 --round-deadline 5", &["--round-deadline", "add a unit"]);
     fedavg("--clients 5 --buffer 2", &["--buffer", "fedbuff"]);

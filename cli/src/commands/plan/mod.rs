@@ -99,9 +99,8 @@ fn table(plan: &Plan) -> Outcome<String> {
     }
     let _ = writeln!(
         text,
-        "{} parameters of {} on {} shards; largest shard / mean shard: {:.4}",
+        "{} parameters on {} shards; largest shard / mean shard: {:.4}",
         grouped(layout.total()),
-        plan.model.name,
         placement.shards(),
         placement.imbalance()
     );
@@ -128,7 +127,7 @@ mod tests {
         assert!(text.contains("dense1/weight") && text.contains("dense3/bias"));
         let last = text.lines().last().unwrap();
         assert!(
-            last.starts_with("199,210 parameters of 2nn on 4 shards; largest shard / mean shard: 1.0"),
+            last.starts_with("199,210 parameters on 4 shards; largest shard / mean shard: 1.0"),
             "{last}"
         );
         assert!(text.lines().nth(1).unwrap().starts_with("    0       0  dense1/weight"), "{text}");

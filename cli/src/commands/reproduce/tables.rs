@@ -178,8 +178,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_there_is_said() {
-        assert!(found(3, &[]).unwrap_err().contains("tables 1, 2 and 4"));
+    fn unknown_tables_and_cells_are_rejected() {
+        assert!(found(3, &[]).unwrap_err().contains("use 1, 2 or 4"));
         assert!(found(1, &["C=0.3"]).unwrap_err().contains("no cell with C=0.3"));
         assert!(found(1, &["rate=0.1"]).unwrap_err().contains("is no condition"));
     }
