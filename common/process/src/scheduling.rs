@@ -18,7 +18,8 @@ pub(crate) fn put_nobody_off() {
     }
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use preempt_rt::sched::{Pid, Scheduler, get_scheduler};
 

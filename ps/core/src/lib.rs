@@ -12,7 +12,8 @@ pub mod rules;
 mod sample;
 pub mod shard;
 // It reads the CPU time of a thread from /proc.
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod sizes;
 pub mod store;
 

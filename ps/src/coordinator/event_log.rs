@@ -181,7 +181,8 @@ fn buffered(file: File) -> BufWriter<File> {
 }
 
 // Only Linux has /dev/full.
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use windlass_common::records::Event;
 

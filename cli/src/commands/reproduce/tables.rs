@@ -181,6 +181,6 @@ mod tests {
     fn unknown_tables_and_cells_are_rejected() {
         assert!(found(3, &[]).unwrap_err().contains("use 1, 2 or 4"));
         assert!(found(1, &["C=0.3"]).unwrap_err().contains("no cell with C=0.3"));
-        assert!(found(1, &["rate=0.1"]).unwrap_err().contains("is no condition"));
+        assert!(found(1, &["rate=0.1"]).unwrap_err().contains("invalid `--cell rate=0.1`"));
     }
 }
