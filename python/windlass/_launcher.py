@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from . import _watchdog
 from ._errors import refused, with_hint
-from ._sources import user_sources
+from ._sources import record_user_modules
 from ._windlass import Client, Refused, WindlassError
 
 # The environment variable that holds the path of the launcher's socket.
@@ -92,7 +92,9 @@ class Launcher:
         self._write({"variables": variables}, values)
         while self._stream.readline():
             received = np.frombuffer(self._stream.read(values.nbytes), "<f4")
-            self._write(_metrics_message(evaluate(received)))
+            message = _metrics_message(evaluate(received))
+            record_user_modules()
+            self._write(message)
         sys.exit()
 
     def join(
@@ -109,9 +111,8 @@ class Launcher:
                 hint="keep using the first join, or start a new run with `windlass train --init-from RUN`",
             )
         self._has_joined = True
-        self._write(
-            {"variables": variables, "untrained": untrained, "sources": user_sources(), **options}, values
-        )
+        record_user_modules()
+        self._write({"variables": variables, "untrained": untrained, **options}, values)
         reply = self._read()
         if "refused" in reply:
             raise Refused(reply["refused"])

@@ -121,13 +121,31 @@ def test_compare_reuses_runs_until_the_script_changes(workspace):
     assert before < finished_runs(workspace)
 
 
-def test_compare_runs_again_when_an_imported_module_changes(workspace):
-    workspace.write("import settings" + script(step="settings.STEP"))
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import settings" + script(step="settings.STEP"),
+        script(step="settings.STEP", each_step="import settings"),
+        script(step=1, evaluate="lambda arrays: arrays[0][0] * __import__('settings').STEP"),
+    ],
+    ids=["before joining", "during training", "during evaluation"],
+)
+def test_compare_runs_again_when_an_imported_module_changes(workspace, source):
+    workspace.write(source)
     # The two versions differ in length, or Python could reuse bytecode cached within the same second.
     for step in 0.01, 0.025:
         workspace.write(f"STEP = {step}", "settings.py")
         (run,) = compare(workspace, "--modes sync --no-baselines")
         assert run["at_end"]["accuracy"] == pytest.approx(20 * step, abs=1e-4)
+
+
+def test_compare_does_not_reuse_a_run_whose_module_was_edited_meanwhile(workspace):
+    edit = "if step == 19: print('STEP = 0.025', file=open('settings.py', 'w'), flush=True)"
+    workspace.write("import settings" + script(step="settings.STEP", each_step=edit))
+    workspace.write("STEP = 0.01", "settings.py")
+    for accuracy in 0.2, 0.5:
+        (run,) = compare(workspace, "--modes sync --no-baselines")
+        assert run["at_end"]["accuracy"] == pytest.approx(accuracy, abs=1e-4)
 
 
 def test_compare_keeps_finished_runs_when_a_flag_changes(workspace):

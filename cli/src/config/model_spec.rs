@@ -1,7 +1,5 @@
 //! Describes a model that is not built in, as a script or the `--variable` flags declare it.
 
-use std::path::PathBuf;
-
 use serde::{Deserialize, Deserializer};
 use windlass_common::layout::{Initial, VALUES_MAX, Variable};
 use windlass_common::plan::UpdateRule;
@@ -29,8 +27,6 @@ pub(crate) struct ModelSpec {
     pub(crate) fraction: Option<f64>,
     /// Whether the script has an evaluation function.
     pub(crate) evaluates: bool,
-    /// The user's own modules that the script has imported.
-    pub(crate) sources: Vec<PathBuf>,
 }
 
 impl ModelSpec {

@@ -37,6 +37,8 @@ pub(crate) struct LaunchOptions {
     pub(crate) started: SystemTime,
     /// This process's place in a run on several nodes.
     pub(crate) node: Option<Node>,
+    /// The file to which a script's processes append the paths of the user's modules that they import.
+    pub(crate) modules_file: Option<PathBuf>,
 }
 
 impl LaunchOptions {
@@ -52,6 +54,7 @@ impl LaunchOptions {
             json: flags.json,
             started,
             node: None,
+            modules_file: None,
         }
     }
 }

@@ -76,8 +76,7 @@ async fn start_new(
     let (mut claimed, mut script, mut declared) = (None, None, None);
     if let Some(command) = config.workload.script() {
         let (_, directory) = claimed.insert(location.claim()?);
-        let (workers, model) =
-            ScriptWorkers::start(command, &draft, directory, options.node.as_ref(), interrupts).await?;
+        let (workers, model) = ScriptWorkers::start(command, &draft, directory, &options, interrupts).await?;
         (script, declared) = (Some(workers), Some(model));
     }
     let (model_spec, parameters) = declared.map(|Declared { spec, parameters }| (spec, parameters)).unzip();
@@ -133,7 +132,7 @@ async fn resume(
     let (mut script, mut model_spec) = (None, None);
     if let Some(command) = config.workload.script() {
         let (workers, model) =
-            ScriptWorkers::start(command, &draft, &directory, options.node.as_ref(), interrupts).await?;
+            ScriptWorkers::start(command, &draft, &directory, &options, interrupts).await?;
         (script, model_spec) = (Some(workers), Some(model.spec));
     }
     let planning = config.clone();

@@ -50,7 +50,7 @@ struct Record {
     /// The key of a script's run.
     #[serde(default, skip_serializing_if = "Value::is_null")]
     key: Value,
-    /// The user's modules that the script had imported when it joined.
+    /// The user's modules that the script imported.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     sources: FileHashes,
 }

@@ -1,9 +1,10 @@
 //! Runs one experiment of a series, or reuses its result from an earlier invocation.
 
 mod cache;
+mod modules;
 mod result;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use windlass_common::exit::{Exit, FailureKind};
@@ -16,6 +17,7 @@ use crate::config::{Planned, RunConfig};
 use crate::error::{Failure, Outcome};
 use crate::run_dir::{PLAN_FILE, read_plan, summary};
 use cache::{Key, Lookup};
+use modules::ImportedModules;
 pub(crate) use result::{ExperimentResult, failed_run};
 
 /// How many times a worker that dies is restarted.
@@ -64,12 +66,12 @@ impl Experiment {
             Some(planned) => Start::Planned { planned: Box::new(planned), directory: directory.clone() },
             None => Start::New { name: None, directory: Some(directory.clone()) },
         };
-        let run = prepare(&self.config, start, self.options(), interrupts).await?;
+        let modules = ImportedModules::new()?;
+        let run = prepare(&self.config, start, self.options(modules.file()), interrupts).await?;
         if run.model_spec.as_ref().is_some_and(|script| !script.evaluates) {
             return Err(Failure::usage("`compare` requires an evaluation function")
                 .with_hint("pass `evaluate=` to `join()`"));
         }
-        let sources = cache::hash_files(run.model_spec.iter().flat_map(|script| script.sources.clone()));
         let planned = run.planned.clone();
         let status = match run.execute(interrupts).await {
             Ok(_) => RunStatus::Completed,
@@ -80,12 +82,12 @@ impl Experiment {
                 None => RunStatus::Failed { reason: failure.message() },
             },
         };
-        cache::store(&directory, key, sources, &status)?;
+        cache::store(&directory, key, modules.hashes()?, &status)?;
         let summary = summary::read(&directory)?.unwrap_or_default();
         Ok(ExperimentResult { planned, summary, status, is_cached: false })
     }
 
-    fn options(&self) -> LaunchOptions {
+    fn options(&self, modules_file: &Path) -> LaunchOptions {
         LaunchOptions {
             checkpoints: None,
             restarts: RESTARTS,
@@ -96,6 +98,7 @@ impl Experiment {
             json: false,
             started: SystemTime::now(),
             node: None,
+            modules_file: Some(modules_file.to_owned()),
         }
     }
 }

@@ -8,7 +8,7 @@ mod resources;
 mod socket;
 
 use std::ffi::OsString;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use tempfile::TempDir;
 use windlass_common::exit::Exit;
@@ -17,6 +17,7 @@ use windlass_common::plan::Plan;
 use windlass_transport::Role;
 
 use super::children::{Children, Program};
+use super::options::LaunchOptions;
 use super::rendezvous::{LocalRank, Node};
 use super::signals::Interrupts;
 use crate::config::ModelSpec;
@@ -27,6 +28,8 @@ use socket::{Hello, Sockets};
 
 /// The environment variable through which a script finds the launcher. It holds the path of a socket.
 const SOCKET_VARIABLE: &str = "WINDLASS";
+/// The environment variable that holds [`LaunchOptions::modules_file`].
+const MODULES_VARIABLE: &str = "WINDLASS_MODULES_FILE";
 
 /// A script, and the sockets through which its processes reach the launcher.
 #[derive(Debug)]
@@ -38,6 +41,7 @@ pub(super) struct Script {
     workers: Vec<WorkerId>,
     /// This launcher's place on the machine, under `windlass join`.
     local_rank: Option<LocalRank>,
+    modules_file: Option<PathBuf>,
     sockets: Sockets,
     evaluator: Option<ScriptEvaluator>,
     // Dropped last, because it contains the sockets.
@@ -62,7 +66,16 @@ impl ScriptWorkers {
         let hello = Hello::new(plan, run);
         let sockets = Sockets::listen(directory.path(), &hello, &workers)?;
         let (command, local_rank) = (command.to_vec(), node.map(Node::local_rank));
-        let script = Script { command, hello, workers, local_rank, sockets, evaluator: None, directory };
+        let script = Script {
+            command,
+            hello,
+            workers,
+            local_rank,
+            modules_file: None,
+            sockets,
+            evaluator: None,
+            directory,
+        };
         Ok(Self { children: Children::new(run)?, script })
     }
 
@@ -72,10 +85,11 @@ impl ScriptWorkers {
         command: &[OsString],
         plan: &Plan,
         run: &Path,
-        node: Option<&Node>,
+        options: &LaunchOptions,
         interrupts: &mut Interrupts,
     ) -> Outcome<(Self, Declared)> {
-        let mut workers = Self::new(command, plan, run, node)?;
+        let mut workers = Self::new(command, plan, run, options.node.as_ref())?;
+        workers.script.modules_file.clone_from(&options.modules_file);
         let declared = workers.declare(interrupts).await?;
         if declared.spec.evaluates {
             let Self { children, script } = &mut workers;
@@ -133,6 +147,7 @@ impl Script {
         let mut environment =
             resources::environment(self.local_rank.unwrap_or(LocalRank::new(worker.0, self.hello.size)));
         environment.push((SOCKET_VARIABLE.into(), socket.into()));
+        environment.extend(self.modules_file.iter().map(|file| (MODULES_VARIABLE.into(), file.into())));
         // Otherwise Python buffers what it prints to a pipe.
         if std::env::var_os("PYTHONUNBUFFERED").is_none() {
             environment.push(("PYTHONUNBUFFERED".into(), "1".into()));
