@@ -77,11 +77,13 @@ def test_tensorboard_shows_the_outer_optimizer_that_flags_set(workspace):
 
 
 @requires("tensorboard")
-def test_tensorboard_shows_logged_metrics(workspace):
+def test_tensorboard_shows_every_logged_value(workspace):
     workspace.train(script(each_step="windlass.log(reward=step)"), "--workers 1")
-    rewards = [event.value for event in tensorboard_events(workspace).Scalars("train/reward")]
-    assert rewards == sorted(rewards)
-    assert rewards[-1] == 19
+    for _ in "written during the run", "exported afterwards":
+        events = tensorboard_events(workspace).Scalars("train/reward")
+        assert [event.value for event in events] == list(range(20))
+        (workspace.path / "run/events.out.tfevents.windlass").unlink()
+        workspace.run("windlass", "dashboard", "run", "--export")
 
 
 def test_an_elastic_run_does_not_suggest_the_built_in_worker(workspace):

@@ -10,6 +10,7 @@ use windlass_common::plan::Plan;
 use super::log::RunLog;
 use super::registry::run_directories;
 use crate::error::{OrExit, Outcome};
+use crate::run_dir::logged::LoggedMetrics;
 use crate::run_dir::tensorboard::EventFile;
 use crate::run_dir::{COORDINATOR_FILE, PLAN_FILE, TENSORBOARD_FILE};
 
@@ -45,8 +46,10 @@ fn write(directory: &Path, plan: &Plan) -> io::Result<()> {
     let mut log = RunLog::new(directory);
     let (history, evaluations) = log.read(plan);
     let mut file = EventFile::open(directory, plan, history.start_us)?;
+    let mut logged = LoggedMetrics::new(directory, 0);
+    logged.copy_to(&mut file)?;
     for point in &history.curve {
-        if let Some(loss) = point.loss {
+        if let Some(loss) = point.loss.filter(|_| !logged.has_loss()) {
             let at_us = history.start_us + (point.position.at_s * 1e6) as u64;
             file.scalar(at_us, point.position.examples, "train/loss", loss)?;
         }

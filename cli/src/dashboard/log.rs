@@ -8,8 +8,9 @@ use windlass_common::plan::{Mode, Plan};
 use windlass_common::records::{COMPLETED, CurvePoint, Evaluation, Event, EventLine, PushRecord, Summary};
 use windlass_report::live::{LivePoint, Mark, Position};
 
-use super::files::{JsonFile, Tail};
+use super::files::JsonFile;
 use super::rounds::Rounds;
+use crate::run_dir::tail::Tail;
 use crate::run_dir::{EVALUATIONS_FILE, EVENTS_FILE, SUMMARY_FILE};
 
 /// The serialized tag of [`Event::Applied`].

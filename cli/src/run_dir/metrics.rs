@@ -1,6 +1,5 @@
 //! Records a run's metrics while it trains, for the dashboard and for TensorBoard.
 
-use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -11,24 +10,34 @@ use windlass_common::records::Evaluation;
 use windlass_common::wire::{Phase, Status};
 use windlass_process::unix_us;
 
-use super::EVALUATIONS_FILE;
+use super::logged::LoggedMetrics;
 use super::tensorboard::EventFile;
+use super::{EVALUATIONS_FILE, is_script_plan};
 
-/// The time between two samples of a training metric.
+/// The time between two samples of the training loss.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Appends to the metric files. Training continues if they cannot be written.
 pub(crate) struct MetricsWriter {
     evaluations: PathBuf,
     tensorboard: Option<EventFile>,
-    /// The time and the step of each metric's last sample.
-    last_samples: BTreeMap<String, (Instant, u64)>,
+    logged: LoggedMetrics,
+    /// Until this is true, the event log is not read. Built-in workers log nothing, and their logs grow fast.
+    may_have_logged: bool,
+    /// The time and the step of the last sample of the loss.
+    last_loss: Option<(Instant, u64)>,
 }
 
 impl MetricsWriter {
     pub(crate) fn new(run: &Path, plan: &Plan) -> Self {
-        let tensorboard = EventFile::open(run, plan, unix_us(Instant::now())).ok();
-        Self { evaluations: run.join(EVALUATIONS_FILE), tensorboard, last_samples: BTreeMap::new() }
+        let now_us = unix_us(Instant::now());
+        Self {
+            evaluations: run.join(EVALUATIONS_FILE),
+            tensorboard: EventFile::open(run, plan, now_us).ok(),
+            logged: LoggedMetrics::new(run, now_us),
+            may_have_logged: is_script_plan(plan),
+            last_loss: None,
+        }
     }
 
     pub(crate) fn add_evaluation(&mut self, evaluation: &Evaluation) {
@@ -41,20 +50,28 @@ impl MetricsWriter {
         }
     }
 
-    /// Samples the training loss and the metrics of `windlass.log`. Their final values are always recorded.
+    /// Copies the metrics of `windlass.log`, and samples the training loss. Its final value is always recorded.
     pub(crate) fn add_status(&mut self, status: &Status) {
-        let Some(file) = &mut self.tensorboard else { return };
-        let logged = status.metrics.iter().map(|(name, value)| (name.as_str(), *value));
+        self.may_have_logged |= !status.metrics.is_empty();
+        self.add_logged();
+        // The status can be ahead of the event log.
+        let has_logged_loss = self.logged.has_loss() || status.metrics.iter().any(|(name, _)| name == "loss");
+        let (Some(file), Some(loss), false) = (&mut self.tensorboard, status.loss, has_logged_loss) else {
+            return;
+        };
         let (step, is_training) = (status.examples.0, status.phase == Phase::Training);
-        // A logged metric named "loss" takes precedence over the loss of the pushes.
-        for (name, value) in logged.chain(status.loss.map(|loss| ("loss", loss.into()))) {
-            let is_due = self.last_samples.get(name).is_none_or(|&(at, last_step)| {
-                last_step != step && (!is_training || at.elapsed() >= SAMPLE_INTERVAL)
-            });
-            if is_due {
-                self.last_samples.insert(name.to_owned(), (Instant::now(), step));
-                let _ = file.scalar(unix_us(Instant::now()), step, &format!("train/{name}"), value);
-            }
+        if self.last_loss.is_none_or(|(at, last_step)| {
+            last_step != step && (!is_training || at.elapsed() >= SAMPLE_INTERVAL)
+        }) {
+            self.last_loss = Some((Instant::now(), step));
+            let _ = file.scalar(unix_us(Instant::now()), step, "train/loss", loss.into());
+        }
+    }
+
+    /// Copies the metrics of `windlass.log` that have reached the event log.
+    pub(crate) fn add_logged(&mut self) {
+        if let Some(file) = self.tensorboard.as_mut().filter(|_| self.may_have_logged) {
+            let _ = self.logged.copy_to(file);
         }
     }
 }

@@ -3,9 +3,11 @@
 pub(crate) mod clients_file;
 pub(crate) mod discovery;
 mod location;
+pub(crate) mod logged;
 pub(crate) mod metrics;
 pub(crate) mod model_file;
 pub(crate) mod summary;
+pub(crate) mod tail;
 pub(crate) mod tensorboard;
 
 use std::fs;

@@ -67,6 +67,7 @@ impl Supervisor {
             }
         }
         self.progress.clear();
+        self.metrics.add_logged();
         let would_fail_again = self.monitor.status.as_ref().is_some_and(|status| status.repeats);
         let can_resume = self.has_trained && !self.is_over && !would_fail_again && self.monitor.can_recover();
         let RunMonitor { evaluations, last, best, .. } = self.monitor;
