@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import sys
 
 import pytest
@@ -42,6 +43,25 @@ def test_a_script_that_reports_only_a_loss_gets_no_accuracy_or_perplexity(worksp
     (best,) = [line for line in done.stdout.splitlines() if "best.safetensors" in line]
     assert "%" not in best
     assert re.search(r"loss.* 0\.25", best)
+
+
+def test_a_target_without_an_accuracy_gets_a_warning(workspace):
+    done = workspace.train(script(evaluate="lambda arrays: {'loss': 1}"), "--workers 1 --target 0.9")
+    assert "--target had no effect" in done.stderr
+
+
+def test_the_resume_command_keeps_the_target(workspace):
+    command = workspace.write(script(step=0, each_step="print('step', step); time.sleep(step)"))
+    launcher = workspace.start(*"windlass train --workers 1 --target 0.9 --".split(), *command)
+    launcher.until(lambda: "step 2\n" in launcher.output)
+    launcher.terminate()
+    assert re.search(r"windlass train --resume \S+ --target 0.9 -- ", launcher.finish(130).stderr)
+
+
+def test_a_repeat_command_is_printed_only_if_it_works(workspace):
+    assert "Repeat:" not in workspace.train(script(), "--workers 1").stdout
+    done = workspace.run(*"windlass train --workers 1 --".split(), *workspace.write(script()))
+    workspace.run(*shlex.split(re.search("Repeat: *(.*)", done.stdout)[1]))
 
 
 def tensorboard_events(workspace):

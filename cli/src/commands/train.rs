@@ -43,7 +43,9 @@ pub(super) async fn launch(
     interrupts: &mut Interrupts,
 ) -> Outcome<()> {
     let (started, is_json) = (options.started, options.json);
-    let is_resumed = matches!(start, Start::Resume(_));
+    // A command that names its run directory cannot be repeated as it is, because the directory is then taken.
+    let is_repeatable = matches!(start, Start::New { name: None, directory: None });
+    let target = options.target_argument();
     let run = launcher::prepare(config, start, options, interrupts).await?;
     let (plan, directory) = (run.planned.plan.clone(), run.directory.clone());
     if with_dashboard {
@@ -53,7 +55,12 @@ pub(super) async fn launch(
         ));
     }
     let summary = run.execute(interrupts).await?;
-    for warning in overrun_warning(&summary).into_iter().chain(momentum_warning(&plan, &summary)) {
+    let lacks_accuracy = summary.launcher.evaluations.iter().all(|found| found.metrics.accuracy.is_none());
+    let unused_target = (!target.is_empty() && lacks_accuracy)
+        .then(|| "--target had no effect, because the script's `evaluate` reported no accuracy".to_owned());
+    for warning in
+        [overrun_warning(&summary), momentum_warning(&plan, &summary), unused_target].into_iter().flatten()
+    {
         remark(&format!("warning: {warning}"));
     }
     if is_json {
@@ -63,36 +70,28 @@ pub(super) async fn launch(
     let (servers, workers) =
         (counted(plan.cluster.servers, "server"), counted(plan.cluster.workers, "worker"));
     let elapsed = time(started.elapsed().unwrap_or_default().as_secs_f64());
-    let (table, next_steps) =
-        (format_summary(&summary), next_steps(config, &plan, &directory, &summary, is_resumed));
+    let repeat = match config.workload.script() {
+        // A plan does not contain a script's initial parameters.
+        Some(_) => is_repeatable.then(shell::own_command_line),
+        None => Some(repeat_from_plan(config, &directory, &target)),
+    };
+    let (table, next_steps) = (format_summary(&summary), next_steps(&plan, &directory, &summary, repeat));
     print(&format!(
         "{name}, {}, {servers}, {workers}: finished in {elapsed}\n{table}\n{next_steps}",
         plan.mode
     ))
 }
 
+/// The command that repeats a run which is not a script. `target` is its `--target` flag, if any.
+fn repeat_from_plan(config: &RunConfig, directory: &Path, target: &str) -> String {
+    let init_from = config.init_from.as_deref().map(|model| format!(" --init-from {}", shell::path(model)));
+    let (plan_file, workload) = (shell::path(&directory.join(PLAN_FILE)), config.workload.arguments());
+    format!("windlass train --plan {plan_file}{}{target}{workload}", init_from.unwrap_or_default())
+}
+
 /// Where the results are, and the commands that are likely to be useful next.
-fn next_steps(
-    config: &RunConfig,
-    plan: &Plan,
-    directory: &Path,
-    summary: &Summary,
-    is_resumed: bool,
-) -> String {
+fn next_steps(plan: &Plan, directory: &Path, summary: &Summary, repeat: Option<String>) -> String {
     let (run, plan_file) = (shell::path(directory), shell::path(&directory.join(PLAN_FILE)));
-    let repeat = match config.workload.script() {
-        // A plan does not contain a script's initial parameters.
-        Some(_) => (!is_resumed).then(shell::own_command_line),
-        None => {
-            let init_from =
-                config.init_from.as_deref().map(|model| format!(" --init-from {}", shell::path(model)));
-            Some(format!(
-                "windlass train --plan {plan_file}{}{}",
-                init_from.unwrap_or_default(),
-                config.workload.arguments()
-            ))
-        }
-    };
     let lacks_limit = summary.launcher.limit.is_none() && limit::is_measurable(plan);
     let lines = [
         ("Run directory:", Some(run.clone())),

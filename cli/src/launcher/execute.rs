@@ -14,6 +14,7 @@ use windlass_transport::{Identity, Role};
 use super::cpu_steal::Ticks;
 use super::finish;
 use super::identities::Identities;
+use super::options::LaunchOptions;
 use super::prepare::PreparedRun;
 use super::processes::Processes;
 use super::rendezvous::NodeSpec;
@@ -63,9 +64,8 @@ impl PreparedRun {
         };
         if let Err(failure) = result {
             let mut failure = finish::record_failure(failure, plan, &directory, &outcome, measured, &options);
-            let is_joined = options.node.is_some();
             failure.hint =
-                resume_hint(&failure, &config, plan, &directory, &outcome, is_joined).or(failure.hint);
+                resume_hint(&failure, &config, plan, &directory, &outcome, &options).or(failure.hint);
             return Err(failure);
         }
         let is_script = config.workload.script().is_some();
@@ -100,18 +100,19 @@ fn resume_hint(
     plan: &Plan,
     directory: &Path,
     outcome: &RunOutcome,
-    is_joined: bool,
+    options: &LaunchOptions,
 ) -> Option<String> {
-    let (run, workload) = (shell::path(directory), config.workload.arguments());
+    let is_joined = options.node.is_some();
+    let (run, arguments) = (shell::path(directory), options.target_argument() + &config.workload.arguments());
     if failure.kind == Some(FailureKind::Diverged) {
         // A script sets its own learning rate.
         let can_lower = !is_joined && config.workload.script().is_none();
         return can_lower.then(|| {
-            format!("resume with: windlass train --resume {run} {}{workload}", lower_lr_flag(plan))
+            format!("resume with: windlass train --resume {run} {}{arguments}", lower_lr_flag(plan))
         });
     }
     outcome.can_resume.then(|| match is_joined {
         true => "to resume, run the same command again on every node".to_owned(),
-        false => format!("resume with: windlass train --resume {run}{workload}"),
+        false => format!("resume with: windlass train --resume {run}{arguments}"),
     })
 }

@@ -57,4 +57,9 @@ impl LaunchOptions {
             modules_file: None,
         }
     }
+
+    /// The `--target` flag with a leading space, if there is a target. The plan does not store it.
+    pub(crate) fn target_argument(&self) -> String {
+        self.target.map(|target| format!(" --target {target}")).unwrap_or_default()
+    }
 }

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use windlass_common::wire::CheckpointStatus;
 
 use super::monitor::RunMonitor;
-use crate::launcher::checkpoint_request::{CheckpointRequest, describe};
+use crate::launcher::checkpoint_request::CheckpointRequest;
 
 /// How long the checkpoint may take.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,7 +48,8 @@ impl FinalCheckpoint {
     pub(super) fn result(self, status: &CheckpointStatus) -> Option<String> {
         let Self::Pending(request, _) = self else { return None };
         Some(match request.outcome(status)? {
-            Ok(checkpoint) => format!("saved {}", describe(&checkpoint)),
+            // Server 0 may save one more while it stops, so the number is left out.
+            Ok(_) => "saved a final checkpoint".to_owned(),
             Err(reason) => format!("no final checkpoint was saved: {reason}"),
         })
     }
