@@ -64,6 +64,18 @@ def test_a_repeat_command_is_printed_only_if_it_works(workspace):
     workspace.run(*shlex.split(re.search("Repeat: *(.*)", done.stdout)[1]))
 
 
+def test_resuming_with_another_model_leaves_the_run_unchanged(workspace):
+    def files():
+        return {file.name: file.read_bytes() for file in (workspace.path / "run").iterdir() if file.is_file()}
+
+    workspace.train(script(), "--workers 1")
+    before = files()
+    command = workspace.write(script().replace("zeros(4)", "zeros(5)"))
+    done = workspace.run("windlass", "train", "--resume", "run", "--", *command, code=5)
+    assert "the run has w of shape [4], but the script has w of shape [5]" in done.stderr
+    assert files() == before
+
+
 def tensorboard_events(workspace):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 

@@ -1,8 +1,11 @@
 //! Describes a model that is not built in, as a script or the `--variable` flags declare it.
 
 use serde::{Deserialize, Deserializer};
+use windlass_common::exit::Exit;
 use windlass_common::layout::{Initial, VALUES_MAX, Variable};
-use windlass_common::plan::UpdateRule;
+use windlass_common::plan::{Model, UpdateRule};
+
+use crate::error::{Failure, Outcome};
 
 /// What a custom workload trains. A script sends this as one line of JSON when it joins.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq)]
@@ -35,6 +38,30 @@ impl ModelSpec {
     pub(super) fn placeholder() -> Self {
         let variables = vec![Variable::new("any", &[1 << 20], Initial::Zeros)];
         Self { variables, examples: 1, rounds: Some(1), ..Self::default() }
+    }
+
+    /// Checks that this is the model of a run that is about to resume.
+    ///
+    /// # Errors
+    /// If a tensor or the frozen parameters differ.
+    pub(crate) fn check_matches(&self, stored: &Model) -> Outcome<()> {
+        let describe = |variables: &[Variable], index: usize| {
+            variables
+                .get(index)
+                .map_or("no more tensors".to_owned(), |v| format!("{} of shape {:?}", v.name, v.shape))
+        };
+        let tensors = (0..stored.variables.len().max(self.variables.len()))
+            .map(|index| (describe(&stored.variables, index), describe(&self.variables, index)))
+            .find(|(in_run, in_script)| in_run != in_script);
+        let difference = match tensors {
+            Some((in_run, in_script)) => format!("the run has {in_run}, but the script has {in_script}"),
+            None if self.untrained != stored.untrained => {
+                "the script's frozen parameters differ from the run's".into()
+            }
+            None => return Ok(()),
+        };
+        Err(Failure::new(Exit::Run, format!("cannot resume with a different model: {difference}"))
+            .with_hint("build the same model as before, or start a new run"))
     }
 
     /// The number of parameters; `None` if it exceeds what a plan allows.

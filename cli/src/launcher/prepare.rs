@@ -115,7 +115,7 @@ async fn start_new(
     })
 }
 
-/// The directory is left unchanged if the flags or the data are wrong.
+/// The directory is left unchanged if the flags, the data or the model are wrong.
 async fn resume(
     config: &RunConfig,
     directory: PathBuf,
@@ -133,6 +133,7 @@ async fn resume(
     if let Some(command) = config.workload.script() {
         let (workers, model) =
             ScriptWorkers::start(command, &draft, &directory, &options, interrupts).await?;
+        model.spec.check_matches(&before.model)?;
         (script, model_spec) = (Some(workers), Some(model.spec));
     }
     let planning = config.clone();
