@@ -96,7 +96,7 @@ pub(crate) struct TrainFlags {
 /// `windlass join`
 #[derive(Clone, Debug, Args)]
 pub(crate) struct JoinFlags {
-    /// Run directory, shared by all nodes
+    /// Run directory, shared by all nodes unless you pass --coordinator
     ///
     /// It is created if necessary. If it holds an unfinished run, that run resumes.
     #[arg(value_name = "RUN")]

@@ -20,7 +20,7 @@ pub(crate) fn run(flags: &EvalFlags) -> Outcome<()> {
     let (scorer, same_data) = dataset::of_plan_on_any(&plan, flags.data.as_deref())?;
     // The plan has no fingerprint if each worker loaded its own data.
     if !same_data && !plan.data.fingerprint.is_empty() {
-        crate::ui::remark("note: this data differs from the data that the run was started with");
+        crate::ui::remark("note: the model is evaluated on the given data, not on the run's own test set");
     }
     let score = scorer.score(&parameters, scorer::all_cores()).or_exit(Exit::System)?;
     let classes = if flags.by_class { by_class(&plan, &scorer, &parameters)? } else { Vec::new() };

@@ -9,6 +9,7 @@ use windlass_transport::{Role, RunAuthority};
 use crate::args::IdentitiesFlags;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::identities::{file, make_private, roles};
+use crate::ui::format::counted;
 
 /// Writes one identity file for each server and worker, and one for observers.
 ///
@@ -32,12 +33,12 @@ pub(crate) fn run(flags: &IdentitiesFlags) -> Outcome<()> {
     }
     sync(&flags.out).or_fail(Exit::System, format!("could not write to {out}"))?;
     crate::ui::print(&format!(
-        "Wrote {} identities to {out}: server-0 to server-{}, worker-0 to worker-{}, and observer.\n\
+        "Wrote {} identities to {out}, for {}, {} and an observer.\n\
          The files contain private keys. Give each process only its own file. The signing key is not saved, so you \
          cannot add identities later.\n",
         all().count(),
-        flags.servers - 1,
-        flags.workers - 1
+        counted(flags.servers, "server"),
+        counted(flags.workers, "worker")
     ))
 }
 

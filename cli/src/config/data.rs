@@ -202,8 +202,8 @@ impl RunConfig {
 
 /// The error for a plan with a custom model when neither a script nor a worker program is given.
 pub(super) fn needs_its_workload(plan: &Plan) -> Failure {
-    Failure::usage(format!("the run {} does not train a built-in model", plan.name))
-        .with_hint("add its script, as in `-- python train.py`, or its `--worker-program`")
+    Failure::usage(format!("the run {} needs the script or program that it was started with", plan.name))
+        .with_hint("add `-- python train.py`, or `--worker-program`")
 }
 
 /// A fully connected model with the right input and output sizes for the data.

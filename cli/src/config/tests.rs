@@ -297,7 +297,7 @@ fn a_resumed_run_rejects_what_it_cannot_change() {
         ("", "--run-dir x", "cannot be used with `--resume`"),
         ("", "--workers 0", "--workers"),
         ("", "-- script", "not a script"),
-        ("-- script", "", "does not train a built-in model"),
+        ("-- script", "", "needs the script or program"),
         ("--backup 2", "--workers 2", "--backup"),
         ("--clients 4", "--workers 5", "only 4 clients"),
         ("--mode fedasync", "--workers 4", "only 3 clients"),

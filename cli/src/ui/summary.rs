@@ -19,12 +19,14 @@ pub(crate) fn format_metrics(metrics: &Metrics) -> String {
 /// A warning if steps took so much longer than `--step-time` that the run's timings are misleading.
 pub(crate) fn overrun_warning(summary: &Summary) -> Option<String> {
     let overruns = summary.step_time_distortion()?;
+    let count = match overruns.overruns {
+        0 => String::new(),
+        count => format!(" ({} of {} overran it)", grouped(count), grouped(overruns.steps)),
+    };
     Some(format!(
-        "steps took {:.0}% longer than --step-time specifies ({} of {} overran it), so the timings reflect this machine; \
+        "steps took {:.0}% longer than --step-time specifies{count}, so the timings reflect this machine; \
          raise --step-time or use fewer workers",
-        overruns.extra_fraction() * 100.0,
-        grouped(overruns.overruns),
-        grouped(overruns.steps)
+        overruns.extra_fraction() * 100.0
     ))
 }
 

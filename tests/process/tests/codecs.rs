@@ -214,7 +214,7 @@ fn a_codec_that_there_is_not_is_refused() {
         assert!(!run.exists());
     };
     refused(&["--push-codec", "int3"], &["int3", "int8-stochastic", "topk:1%"]);
-    refused(&["--push-codec", "topk:0"], &["share"]);
+    refused(&["--push-codec", "topk:0"], &["invalid topk fraction"]);
     let own = ["--push-codec", "factors", "--partition", "own", "--workers", "2", "--clients", "2"];
     refused(&own, &["`--push-codec` cannot be factors", "factors reveal the examples"]);
     let possible = "use f32, bf16, f16, int8, int4, or topk with at least 1.5625% (1 in 64 parameters)";

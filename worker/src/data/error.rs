@@ -77,7 +77,10 @@ pub enum DataError {
          files", folder.display()
     )]
     NoColumns { folder: PathBuf, column: String },
-    #[error("{} has no column {sought}; its columns are {found}", file.display())]
+    #[error(
+        "{} has no column {sought}; its columns are {found}{}", file.display(),
+        if sought == super::LABEL_COLUMN { "; hint: use --label-column to name the label column" } else { "" }
+    )]
     NoColumn { file: PathBuf, sought: String, found: String },
     #[error("{} has two columns named {column}", file.display())]
     TwoColumns { file: PathBuf, column: String },

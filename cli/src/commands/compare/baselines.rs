@@ -18,6 +18,7 @@ use crate::error::{OrExit, Outcome};
 use crate::evaluation::scorer::{Scorer, all_cores, in_parallel};
 use crate::launcher::signals::Interrupts;
 use crate::run_dir;
+use crate::ui::format::counted;
 use crate::ui::remark;
 
 const CACHE_FILE: &str = "baselines.json";
@@ -61,7 +62,8 @@ fn train(plan: &Plan, scorer: &Scorer, lr: f64) -> Outcome<Vec<Baseline>> {
         remark(&format!("baseline: {clients} clients alone"));
         let accuracies = clients_alone(plan, scorer, epochs, lr)?;
         let baseline = |name: &str, accuracy, who: &str| {
-            let note = format!("{who} its own data only, batch size 10, lr {lr}, {epochs} epochs");
+            let note =
+                format!("{who} its own data only, batch size 10, lr {lr}, {}", counted(epochs, "epoch"));
             Baseline { name: name.into(), accuracy, curve: Vec::new(), note }
         };
         let mean = accuracies.iter().sum::<f64>() / clients as f64;
@@ -86,7 +88,10 @@ fn pooled(plan: &Plan, scorer: &Scorer, epochs: u32, lr: f64) -> Outcome<Baselin
         name: "pooled sequential SGD".into(),
         accuracy: curve[epochs as usize].1,
         curve,
-        note: format!("all data in one process, batch size {POOLED_BATCH_SIZE}, lr {lr}, {epochs} epochs"),
+        note: format!(
+            "all data in one process, batch size {POOLED_BATCH_SIZE}, lr {lr}, {}",
+            counted(epochs, "epoch")
+        ),
     })
 }
 

@@ -112,10 +112,10 @@ fn describe(run: &RunResult, target: Option<f64>) -> String {
             let metric =
                 if end.accuracy.is_nan() { format!("loss {:.4}", end.loss) } else { percent(end.accuracy) };
             let to_target = target.map(|target| match &run.at_target {
-                Some(cost) => format!(", reached {} after {}", percent(target), time(cost.seconds)),
+                Some(cost) => format!(", reached {} after {:.1} s", percent(target), cost.seconds),
                 None => format!(", never reached {}", percent(target)),
             });
-            format!("{metric} after {}{}", time(end.seconds), to_target.unwrap_or_default())
+            format!("{metric} after {:.1} s{}", end.seconds, to_target.unwrap_or_default())
         }
         (RunStatus::Completed, None) => "no evaluation".into(),
         (RunStatus::Diverged { reason }, _) => format!("diverged: {reason}"),

@@ -73,7 +73,10 @@ fn what_is_wrong_is_named_with_line_and_column() {
         assert!(found.starts_with("some.csv line 2, column a: the value is missing; "), "{found}");
     }
     assert_eq!(error("a,label\n1,\n"), "some.csv line 2: the label is empty");
-    assert_eq!(error("a,b\n1,2\n"), "some.csv has no column label; its columns are a, b");
+    assert_eq!(
+        error("a,b\n1,2\n"),
+        "some.csv has no column label; its columns are a, b; hint: use --label-column to name the label column"
+    );
     assert!(error("a,b,c,d,e,f,g,h,i\n").ends_with("g, h and more"));
     assert_eq!(error("label,a,label\n1,2,3\n"), "some.csv has two columns named label");
     assert_eq!(
