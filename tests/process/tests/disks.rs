@@ -36,10 +36,10 @@ fn a_place_that_cannot_be_written_is_refused_at_the_start_and_said_later() {
 /// Trains on a disk of 4 MB that gets full, and makes room when the trained model waits for it.
 const FULL: &str = r#"
     mount -t tmpfs -o size=4m none disk || exit
-    "$@" --run-dir disk/run 2>said &
+    "$@" --run-dir disk/run >printed 2>said &
     until grep -q applied disk/run/events.jsonl 2>grep; do sleep 0.05; done
     head -c 5M /dev/zero >disk/fill 2>head
-    until grep -q "the trained model waits" said; do sleep 0.05; kill -0 $! || break; done
+    until grep -q "the trained model cannot be saved yet" said; do sleep 0.05; kill -0 $! || break; done
     rm disk/fill
     wait $! && cp disk/run/model.safetensors disk/run/summary.json .
 "#;
