@@ -238,9 +238,10 @@ def test_a_notebook_cell_runs_as_a_script(workspace, monkeypatch, capsys):
     windlass.load_ipython_extension(Shell())
     monkeypatch.chdir(workspace.path)
     magics["cell", "windlass"]("--workers 2 --run-dir 'a run'", least_squares())
-    output = capsys.readouterr().out
-    assert "result" in output
+    assert "result" in capsys.readouterr().out
     # The printed command that repeats the run refers to a script that still exists.
+    magics["cell", "windlass"]("--workers 2", least_squares())
+    output = capsys.readouterr().out
     assert Path(re.search(r"\S+/cell\.py", output)[0]).read_text() == least_squares()
     assert (workspace.path / "a run/model.safetensors").exists()
     with pytest.raises(windlass.WindlassError, match="code 5"):
