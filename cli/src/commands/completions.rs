@@ -2,8 +2,9 @@
 
 use clap_complete::Shell;
 
+use crate::args;
 use crate::error::Outcome;
-use crate::{args, ui};
+use crate::ui;
 
 /// Runs `windlass completions`.
 pub(super) fn run(shell: Shell) -> Outcome<()> {
