@@ -50,6 +50,11 @@ _LOCAL_WEIGHT = np.float32(0.5)
 _EXAMPLES_PER_PUSH_MAX = 1 << 24
 
 
+def _alias(name: str) -> property:
+    """Returns a property that reads and writes another attribute."""
+    return property(lambda self: getattr(self, name), lambda self, value: setattr(self, name, value))
+
+
 class Run:
     """A worker's handle to a run. Create one with `windlass.join`, which describes the arguments.
 
@@ -386,6 +391,12 @@ class Run:
             with contextlib.suppress(WindlassError):  # The run may have ended already.
                 # Between processes, a hint stays on the line of its error.
                 self._client.abort(reason.replace("\nhint: ", "; hint: "))
+
+    # The names of earlier releases.
+    give_up = abort
+    is_astray = _alias("needs_initial_sync")
+    is_local = _alias("_takes_local_steps")
+    start = _alias("base")
 
 
 # Runs that this script has joined and not finished. The other workers wait until it finishes or aborts them.
