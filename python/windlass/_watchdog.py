@@ -15,7 +15,7 @@ import sys
 import time
 
 _POLL_SECONDS = 0.05
-# Time for the target to report the lost connection and exit by itself, before it receives SIGTERM.
+# Time for the target to report the lost connection and exit, before it receives SIGTERM.
 _EXIT_SECONDS = 1.0
 
 
