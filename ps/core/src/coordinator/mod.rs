@@ -2,6 +2,7 @@
 
 mod checkpoints;
 mod closing;
+mod departures;
 mod ending;
 mod event;
 mod explain;
