@@ -17,7 +17,7 @@ use std::io::Read;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::thread::JoinHandle;
+use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -77,8 +77,8 @@ pub fn reserve_address() -> SocketAddr {
 #[derive(Debug)]
 pub struct Running {
     child: Child,
-    stdout: Option<JoinHandle<String>>,
-    stderr: Option<JoinHandle<String>>,
+    stdout: Option<Receiver<Vec<u8>>>,
+    stderr: Option<Receiver<Vec<u8>>>,
     what: String,
 }
 
@@ -124,12 +124,16 @@ fn run(mut command: Command, what: &str) -> Running {
     Running { child, stdout, stderr, what: what.to_owned() }
 }
 
-fn collect(mut stream: impl Read + Send + 'static) -> JoinHandle<String> {
+fn collect(mut stream: impl Read + Send + 'static) -> Receiver<Vec<u8>> {
+    let (sender, chunks) = mpsc::channel();
     std::thread::spawn(move || {
-        let mut bytes = Vec::new();
-        let _ = stream.read_to_end(&mut bytes);
-        String::from_utf8_lossy(&bytes).into_owned()
-    })
+        let mut buffer = [0; 8192];
+        while let Ok(count @ 1..) = stream.read(&mut buffer) {
+            // The stream is drained even without a receiver, so that its writers never block.
+            let _ = sender.send(buffer[..count].to_vec());
+        }
+    });
+    chunks
 }
 
 impl Running {
@@ -183,9 +187,12 @@ impl Running {
         format!("== {} ended with {code:?}\n{out}{err}", self.what)
     }
 
+    /// Reads a stream to its end. The wait is bounded, because a child of the program may keep the pipe open.
     fn text(&mut self, out: bool) -> String {
-        let collector = if out { self.stdout.take() } else { self.stderr.take() };
-        collector.and_then(|c| c.join().ok()).unwrap_or_default()
+        let chunks = if out { self.stdout.take() } else { self.stderr.take() };
+        let deadline = Instant::now() + HANG;
+        let next = || chunks.as_ref()?.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok();
+        String::from_utf8_lossy(&Vec::from_iter(std::iter::from_fn(next).flatten())).into_owned()
     }
 
     /// Sends it a signal.
