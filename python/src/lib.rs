@@ -163,22 +163,12 @@ fn to_python<T>(py: Python<'_>, result: Result<T, ClientError>) -> PyResult<T> {
 
 /// Describes the first difference between a worker's model and the run's, and how to fix it.
 fn model_mismatch(model: &Model, variables: &[(String, Vec<u64>)], untrained: &str) -> Option<String> {
-    let count = model.variables.len().max(variables.len());
-    for i in 0..count {
-        let in_run = model.variables.get(i).map(|v| (v.name.as_str(), v.shape.as_slice()));
-        let in_worker = variables.get(i).map(|(name, shape)| (name.as_str(), shape.as_slice()));
-        let describe = |variable: Option<(&str, &[u64])>| match variable {
-            Some((name, shape)) => format!("{name} of shape {shape:?}"),
-            None => "no more variables".to_owned(),
-        };
-        if in_run != in_worker {
-            return Some(format!(
-                "the model differs between workers: the run has {}, but this worker has {}; hint: build the same \
-                 model on every worker, and when resuming",
-                describe(in_run),
-                describe(in_worker)
-            ));
-        }
+    let tensors = variables.iter().map(|(name, shape)| (name.as_str(), shape.as_slice()));
+    if let Some((in_run, in_worker)) = model.first_difference(tensors) {
+        return Some(format!(
+            "the model differs between workers: the run has {in_run}, but this worker has {in_worker}; hint: build \
+             the same model on every worker, and when resuming"
+        ));
     }
     let message = "this worker's frozen parameters differ from the run's; hint: load the same weights, or set the \
                    same seed, on every worker";

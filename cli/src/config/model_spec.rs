@@ -45,15 +45,9 @@ impl ModelSpec {
     /// # Errors
     /// If a tensor or the frozen parameters differ.
     pub(crate) fn check_matches(&self, stored: &Model) -> Outcome<()> {
-        let describe = |variables: &[Variable], index: usize| {
-            variables
-                .get(index)
-                .map_or("no more tensors".to_owned(), |v| format!("{} of shape {:?}", v.name, v.shape))
-        };
-        let tensors = (0..stored.variables.len().max(self.variables.len()))
-            .map(|index| (describe(&stored.variables, index), describe(&self.variables, index)))
-            .find(|(in_run, in_script)| in_run != in_script);
-        let difference = match tensors {
+        let tensors =
+            self.variables.iter().map(|variable| (variable.name.as_str(), variable.shape.as_slice()));
+        let difference = match stored.first_difference(tensors) {
             Some((in_run, in_script)) => format!("the run has {in_run}, but the script has {in_script}"),
             None if self.untrained != stored.untrained => {
                 "the script's frozen parameters differ from the run's".into()

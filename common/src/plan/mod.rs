@@ -270,6 +270,27 @@ impl Model {
     pub fn new(name: impl Into<String>, variables: Vec<Variable>) -> Self {
         Self { name: name.into(), variables, updates: Vec::new(), untrained: String::new() }
     }
+
+    /// Compares the model's tensors with these names and shapes, in order. Describes the first pair that differs,
+    /// with the model's tensor first.
+    pub fn first_difference<'a>(
+        &self,
+        tensors: impl IntoIterator<Item = (&'a str, &'a [u64])>,
+    ) -> Option<(String, String)> {
+        let describe = |tensor: Option<(&str, &[u64])>| {
+            tensor.map_or("no more tensors".to_owned(), |(name, shape)| format!("{name} of shape {shape:?}"))
+        };
+        let mut own =
+            self.variables.iter().map(|variable| (variable.name.as_str(), variable.shape.as_slice()));
+        let mut others = tensors.into_iter();
+        loop {
+            match (own.next(), others.next()) {
+                (None, None) => return None,
+                (own, other) if own != other => return Some((describe(own), describe(other))),
+                _ => {}
+            }
+        }
+    }
 }
 
 /// How pushes change a variable.
