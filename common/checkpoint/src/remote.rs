@@ -148,8 +148,8 @@ impl ObjectStore {
         let text = error.to_string();
         let (kind, why) = match error {
             Error::NotFound { .. } => (ErrorKind::NotFound, format!("bucket {} does not exist", self.bucket)),
-            // This is an error code of the S3 API, which `object_store` exposes only as part of the response text.
-            _ if text.contains("NoSuchBucket") => {
+            // For a listing, `object_store` returns a generic error that quotes S3's XML response.
+            _ if text.contains("<Code>NoSuchBucket</Code>") => {
                 (ErrorKind::NotFound, format!("bucket {} does not exist", self.bucket))
             }
             Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => {
