@@ -65,7 +65,11 @@ thread_local! {
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, request: Request) -> *mut u8 {
         if request.size() >= COUNTED.load(Ordering::Relaxed) && !KEEPS.replace(true) {
-            if let Ok(mut kept) = KEPT.lock() {
+            // Check again under the lock. If this thread was descheduled, that count may have ended, and the request
+            // would be attributed to the next one.
+            if let Ok(mut kept) = KEPT.lock()
+                && request.size() >= COUNTED.load(Ordering::Relaxed)
+            {
                 kept.push((request.size(), Backtrace::force_capture()));
             }
             KEEPS.set(false);
