@@ -83,7 +83,7 @@ fn rate_choice(choice: &RateChoice) -> String {
         RateChoice::Common { rate } => format!("{} for all modes", short(*rate)),
         RateChoice::Script => "set by the script".to_owned(),
         RateChoice::Auto { grid, validation_examples, gradient_evaluations, seconds } => format!(
-            "tuned per mode over {} on {}; the search took {} gradient evaluations and {}, which the results do not \
+            "tuned per mode over {} on {}; the search took {} examples and {}, which the results do not \
              include",
             grid.iter().map(|rate| short(*rate)).collect::<Vec<_>>().join(", "),
             counted(*validation_examples, "validation example"),
@@ -111,9 +111,7 @@ fn first_at_target(all: &[Series], target: f64) -> Vec<String> {
     let measures: [(&str, &str, Unit, Field); 3] = [
         ("Shortest time", "Time", Unit::Seconds, |cost| cost.seconds),
         ("Least network traffic", "Network traffic", Unit::Bytes, |cost| cost.wire_bytes()),
-        ("Fewest gradient evaluations", "Gradient evaluations", Unit::Count, |cost| {
-            cost.gradient_evaluations
-        }),
+        ("Fewest examples", "Examples", Unit::Count, |cost| cost.gradient_evaluations),
     ];
     for (superlative, quantity, unit, field) in measures {
         let mut order: Vec<(&Series, Mean)> =
@@ -287,6 +285,7 @@ fn failures(all: &[Series]) -> Option<String> {
     match (bad.len(), total) {
         (_, 0) => None,
         (0, 1) => Some("The run completed.".to_owned()),
+        (0, 2) => Some("Both runs completed.".to_owned()),
         (0, _) => Some(format!("All {total} runs completed.")),
         (count, _) => {
             Some(format!("{count} of {} did not complete: {}.", counted(total as u64, "run"), bad.join("; ")))
@@ -337,7 +336,7 @@ mod tests {
     #[test]
     fn runs_that_did_not_complete_are_named() {
         let mut comparison = sample::comparison(1, 2);
-        assert!(text(&comparison).contains("All 2 runs completed."));
+        assert!(text(&comparison).contains("Both runs completed."));
         comparison.modes[0].runs[1].outcome = Outcome::Failed { reason: "killed".into() };
         assert!(text(&comparison).contains("1 of 2 runs did not complete: sync with seed 2 failed."));
         comparison.target = None;

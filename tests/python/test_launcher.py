@@ -122,6 +122,7 @@ def test_an_elastic_run_does_not_suggest_the_built_in_worker(workspace):
     # The suggestion appears when the launcher sees training in progress, so the run must last a moment.
     flags = "--workers 1 --membership elastic --workers-max 2"
     done = workspace.train(script(each_step="time.sleep(0.1)"), flags)
+    assert "resume with a larger `--workers`" in done.stderr
     assert "windlass-worker" not in done.stdout + done.stderr
 
 

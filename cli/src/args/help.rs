@@ -9,7 +9,7 @@ use windlass_common::exit;
 const SHORT_HELP: [(&str, &str); 6] = [
     (
         "train",
-        "model data mode workers servers epochs batch-size lr optimizer clients partition rounds resume run-dir target dashboard",
+        "model data label-column mode workers servers epochs batch-size lr optimizer clients partition rounds resume run-dir target dashboard",
     ),
     ("join", "host coordinator identity model data mode workers servers epochs batch-size lr"),
     (

@@ -34,16 +34,18 @@ pub(crate) struct SourceFlags {
     /// Name of the run [default: model, mode and a number, such as 2nn-sync-1]
     #[arg(long, value_name = "NAME", help_heading = "Run")]
     pub(crate) name: Option<String>,
-    /// Which push events to retain in events.jsonl
+    /// How much of the record of pushes to retain
+    ///
+    /// The run's events.jsonl gets one line for each push to each shard, so it grows quickly.
     #[arg(long, value_name = "WHICH", value_enum, default_value_t = LogFlag::Newest, help_heading = "Run")]
     pub(crate) log: LogFlag,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum LogFlag {
-    /// The latest 100 MB
+    /// Only the latest 100 MB
     Newest,
-    /// Every event, which is enough to replay the run
+    /// Every push, which is enough to replay the run
     All,
 }
 

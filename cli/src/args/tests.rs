@@ -1,5 +1,7 @@
 //! Tests the names of flags and the help.
 
+use windlass_common::plan::{LEASE_S, STALL_DEADLINE_S};
+
 use super::*;
 
 fn parse_line(line: &str) -> Result<(Command, Given), String> {
@@ -65,6 +67,13 @@ fn timeouts_take_units_or_bare_seconds_and_are_longer_across_nodes() {
         (3600, 15, 600)
     );
     assert_eq!(timeouts("windlass join run"), (600, 300, 600));
+}
+
+#[test]
+fn the_default_timeouts_equal_those_of_a_plan_file() {
+    let Command::Train(train) = parse_line("windlass train").unwrap().0 else { panic!() };
+    let cluster = train.source.training.cluster;
+    assert_eq!((cluster.lease, cluster.stall_timeout), (LEASE_S, STALL_DEADLINE_S));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use clap::{Args, ValueEnum};
 use windlass_common::codec::Codec;
 use windlass_common::duration;
 use windlass_common::optimizer::Optimizer;
-use windlass_common::plan::{Every, LEASE_S, STALL_DEADLINE_S, StalenessScaling};
+use windlass_common::plan::{Every, StalenessScaling};
 use windlass_common::schedule::Shape;
 
 use super::data::{CustomModelFlags, DataFlags};
@@ -81,10 +81,11 @@ pub(crate) struct ModeFlags {
     /// Each shard then stores one version of its parameters per worker.
     #[arg(long, value_name = "LAMBDA", allow_negative_numbers = true)]
     pub(crate) compensate: Option<f32>,
-    /// Pushes that a worker may have in flight, 1 or 2 [default: 1]
+    /// Set to 2 to overlap communication with the next step [default: 1]
     ///
-    /// With 2, a worker keeps computing while its last push is answered. Requires async, ssp with a staleness
-    /// of at least 1, or --sync-every.
+    /// With 1, a worker waits for new parameters after each push. With 2, it starts its next step at once, using
+    /// parameters that are one push older. This requires async, ssp with a staleness of at least 1, or
+    /// --sync-every.
     #[arg(long, value_name = "N")]
     pub(crate) in_flight: Option<u32>,
     /// Local steps, or time such as 60s, between synchronizations of a script [default: every step]
@@ -135,10 +136,10 @@ pub(crate) struct ClusterFlags {
     /// Time without a heartbeat after which a worker counts as unresponsive
     ///
     /// With elastic membership, the run then continues without it.
-    #[arg(long, value_name = "TIME", default_value_t = LEASE_S, value_parser = duration::parse_timeout)]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration::parse_timeout)]
     pub(crate) lease: u64,
     /// How long a worker may block the others without completing a step
-    #[arg(long, alias = "stall-deadline", value_name = "TIME", default_value_t = STALL_DEADLINE_S,
+    #[arg(long, alias = "stall-deadline", value_name = "TIME", default_value = "10min",
           value_parser = duration::parse_timeout)]
     pub(crate) stall_timeout: u64,
 }

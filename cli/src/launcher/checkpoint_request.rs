@@ -2,7 +2,7 @@
 
 use windlass_common::wire::{CheckpointStatus, Checkpointed};
 
-use crate::ui::format::grouped;
+use crate::ui::format::{counted, grouped};
 
 /// The latest checkpoint and the number of failures at the time of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,11 +29,7 @@ impl CheckpointRequest {
 /// The number of a checkpoint and its progress.
 pub(crate) fn describe(checkpoint: &Checkpointed) -> String {
     let Checkpointed { number, examples, rounds, .. } = checkpoint;
-    let rounds = match rounds {
-        0 => String::new(),
-        1 => ", 1 round".to_owned(),
-        _ => format!(", {} rounds", grouped(*rounds)),
-    };
+    let rounds = if *rounds > 0 { format!(", {}", counted(*rounds, "round")) } else { String::new() };
     format!("checkpoint {number}: {} examples{rounds}", grouped(examples.0))
 }
 

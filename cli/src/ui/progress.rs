@@ -4,7 +4,6 @@ use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
-use windlass_common::ids::Lineage;
 use windlass_common::plan::Plan;
 use windlass_common::records::{Evaluation, Metrics};
 use windlass_common::wire::{CheckpointStatus, Phase, Status};
@@ -215,19 +214,16 @@ impl ProgressReporter {
         if let Some(rates) = self.pace.rates() {
             parts.extend([format!("{:.1} steps/s", rates.steps), format!("{}/s", bytes(rates.bytes))]);
         }
-        parts.extend(checkpoints(&status.checkpoints, unix_us(Instant::now())));
+        parts.extend(latest_checkpoint(&status.checkpoints, unix_us(Instant::now())));
         parts.extend(Some(status.waiting.clone()).filter(|waiting| !waiting.is_empty()));
         parts.join(" | ")
     }
 }
 
-/// The lineage, which grows with each rollback, and the latest checkpoint with its age.
-pub(crate) fn checkpoints(status: &CheckpointStatus, now_us: u64) -> Vec<String> {
-    let lineage = (status.lineage > Lineage(0)).then(|| format!("lineage {}", status.lineage));
+/// The latest checkpoint with its age.
+pub(crate) fn latest_checkpoint(status: &CheckpointStatus, now_us: u64) -> Option<String> {
     let age = |at_us: u64| time(now_us.saturating_sub(at_us) as f64 / 1e6);
-    let latest =
-        status.newest.map(|latest| format!("checkpoint {}, {} ago", latest.number, age(latest.at_us)));
-    lineage.into_iter().chain(latest).collect()
+    status.newest.map(|latest| format!("checkpoint {}, {} ago", latest.number, age(latest.at_us)))
 }
 
 fn format_evaluation(evaluation: &Evaluation) -> String {
@@ -281,11 +277,10 @@ mod tests {
     #[test]
     fn the_latest_checkpoint_is_shown_with_its_age() {
         let mut status = CheckpointStatus::default();
-        assert!(checkpoints(&status, 9).is_empty());
+        assert_eq!(latest_checkpoint(&status, 9), None);
         status.newest = Some(kept(3, 76_800));
-        assert_eq!(checkpoints(&status, 12_000_005), ["checkpoint 3, 12 s ago"]);
-        status.lineage = Lineage(2);
-        assert_eq!(checkpoints(&status, 0), ["lineage 2", "checkpoint 3, 0 s ago"]);
+        assert_eq!(latest_checkpoint(&status, 12_000_005).unwrap(), "checkpoint 3, 12 s ago");
+        assert_eq!(latest_checkpoint(&status, 0).unwrap(), "checkpoint 3, 0 s ago");
     }
 
     #[test]

@@ -30,8 +30,8 @@ impl Spent {
                 "Curves further left use less network traffic. The horizontal axis is logarithmic.",
             ),
             Self::GradientEvaluations => (
-                "gradient evaluations",
-                "gradient evaluations (examples)",
+                "examples processed",
+                "examples",
                 "Curves further left are more sample-efficient. Time spent waiting does not count here.",
             ),
         }

@@ -68,8 +68,8 @@ pub fn html(comparison: &Comparison) -> String {
     }
     page.push_str(
         "<footer>Byte units are decimal (1 MB is one million bytes). Traffic is UDP payload, including QUIC and \
-         Windlass overhead. Payload counts only gradients, updates and parameters. Gradient evaluations count the \
-         examples for which a gradient was computed, including work that was discarded.</footer>\n</body>\n</html>\n",
+         Windlass overhead. Payload counts only gradients, updates and parameters. An example counts each time that \
+         its gradient is computed, even if that work is discarded.</footer>\n</body>\n</html>\n",
     );
     page
 }

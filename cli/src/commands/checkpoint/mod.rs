@@ -201,12 +201,12 @@ fn export(flags: &ExportFlags) -> Outcome<()> {
         Some(number) => open_checkpoint(&store, number).map_err(|damage| damage_failure(&store, &damage))?,
         None => latest_valid(&store)?,
     };
-    let layout = write(&store, &checkpoint, &flags.to)?;
+    let (plan, layout) = write(&store, &checkpoint, &flags.to)?;
     let manifest = checkpoint.manifest();
     crate::ui::print(&format!(
         "exported checkpoint {} of {} to {}: {}, {}, trained on {}\n",
         manifest.number,
-        manifest.run,
+        plan.name,
         flags.to.display(),
         counted(layout.variables().len() as u64, "tensor"),
         counted(layout.total(), "parameter"),
@@ -222,8 +222,8 @@ fn latest_valid(store: &Arc<dyn Store>) -> Outcome<Checkpoint> {
     found.ok_or_else(|| no_valid_checkpoint(store, &skipped))
 }
 
-/// Writes a checkpoint's parameters to a model file, and returns the model's layout.
-fn write(store: &Arc<dyn Store>, checkpoint: &Checkpoint, to: &Path) -> Outcome<Layout> {
+/// Writes a checkpoint's parameters to a model file, and returns its plan and the model's layout.
+fn write(store: &Arc<dyn Store>, checkpoint: &Checkpoint, to: &Path) -> Outcome<(Plan, Layout)> {
     let (plan, layout) = plan_and_layout(checkpoint).map_err(|damage| damage_failure(store, &damage))?;
     let shapes =
         layout.variables().iter().map(|variable| (variable.name.as_str(), variable.shape.as_slice()));
@@ -233,7 +233,7 @@ fn write(store: &Arc<dyn Store>, checkpoint: &Checkpoint, to: &Path) -> Outcome<
             error @ ExportError::Write { .. } => Failure::of(Exit::System, error),
         },
     )?;
-    Ok(layout)
+    Ok((plan, layout))
 }
 
 fn no_valid_checkpoint(store: &Arc<dyn Store>, skipped: &[Skipped]) -> Failure {

@@ -16,7 +16,7 @@ use crate::config::{Planned, RunConfig};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::script;
 use crate::launcher::signals::Interrupts;
-use crate::ui::format::grouped;
+use crate::ui::format::{counted, grouped};
 use memory::Memory;
 
 /// Runs `windlass plan`, which checks the flags as `windlass train` does.
@@ -47,8 +47,13 @@ pub(super) async fn run(flags: &PlanFlags, given: Given) -> Outcome<()> {
     }
     let mut table = table(&plan)?;
     if let Some(split) = scorer.as_ref().and_then(|scorer| scorer.split()) {
-        let _ =
-            write!(table, "\n{} clients, {}:\n{}", plan.clients.count, plan.clients.partition, split.table);
+        let _ = write!(
+            table,
+            "\n{}, {}:\n{}",
+            counted(plan.clients.count, "client"),
+            plan.clients.partition,
+            split.table
+        );
     }
     let data = scorer.as_ref().map(|scorer| (scorer.train().bytes(), scorer.test().bytes()));
     let _ = writeln!(table, "\n{}", Memory::of(&plan, data.unwrap_or_default())?);
@@ -99,9 +104,9 @@ fn table(plan: &Plan) -> Outcome<String> {
     }
     let _ = writeln!(
         text,
-        "{} parameters on {} shards; largest shard / mean shard: {:.4}",
-        grouped(layout.total()),
-        placement.shards(),
+        "{} on {}; largest shard / mean shard: {:.4}",
+        counted(layout.total(), "parameter"),
+        counted(placement.shards(), "shard"),
         placement.imbalance()
     );
     Ok(text)

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use windlass_common::ids::{ShardId, WorkerId};
+use windlass_common::ids::{Lineage, ShardId, WorkerId};
 use windlass_common::plan::{Goal, OWN_MODEL, Plan};
 use windlass_common::wire::{Blocked, Phase, ShardStatus, Status, Wait, WorkerState, WorkerStatus};
 
 use super::table::{Column, Line, Severity, table, truncate, wrap};
 use crate::ui::format::{bytes, counted, grouped, percent, time};
 use crate::ui::pace::Pace;
-use crate::ui::progress::checkpoints;
+use crate::ui::progress::latest_checkpoint;
 
 /// A shard that has been silent for this many microseconds is listed first.
 const SHARD_SILENT_US: u64 = 3_000_000;
@@ -119,7 +119,11 @@ fn header(status: &Status, plan: &Plan, pace: &Pace, width: usize) -> Vec<Line> 
         let full = status.placement.iter().filter(|replica| replica.is_full).count();
         stats.push(format!("{full} of {} standbys ready", status.placement.len()));
     }
-    stats.extend(checkpoints(&status.checkpoints, windlass_process::unix_us(std::time::Instant::now())));
+    if status.checkpoints.lineage > Lineage(0) {
+        stats.push(format!("lineage {}", status.checkpoints.lineage));
+    }
+    stats
+        .extend(latest_checkpoint(&status.checkpoints, windlass_process::unix_us(std::time::Instant::now())));
     let severity = if status.phase == Phase::Failed { Severity::Error } else { Severity::Normal };
     let padding = width.saturating_sub(title.chars().count() + phase.chars().count());
     vec![

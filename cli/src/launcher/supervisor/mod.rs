@@ -243,7 +243,7 @@ impl Supervisor {
                     return Err(interrupted().with_details(vec![reason]));
                 }
                 let log = self.unexplained.first().map(|(_, exited)| exited.last_lines.clone());
-                let failure = Failure::new(Exit::Run, format!("the run failed: {reason}"));
+                let failure = Failure::new(Exit::Run, reason);
                 return Err(failure.with_kind(kind).with_details(log.unwrap_or_default()));
             }
             MonitorEvent::Status(Err(error)) => self.on_disconnect(&error),
@@ -327,8 +327,8 @@ impl Supervisor {
         }
         if self.processes.script.is_some() {
             self.progress.notice(&format!(
-                "to use up to {} workers, stop the run and resume it with `--workers`; to add them while it trains, \
-                 launch it with `windlass join`",
+                "note: `windlass train` cannot add a script's workers during training. To use up to {}, resume with a \
+                 larger `--workers`, or launch the run with `windlass join`.",
                 cluster.workers_max()
             ));
             return Ok(());

@@ -5,7 +5,7 @@ use windlass_common::plan::Plan;
 use windlass_common::records::Evaluation;
 use windlass_common::wire::Status;
 
-use crate::ui::format::grouped;
+use crate::ui::format::counted;
 
 /// Whether the run has rolled back since the status `before`, or has resumed from an earlier launch.
 pub(super) fn has_happened(before: Option<&Status>, now: &Status) -> bool {
@@ -21,14 +21,8 @@ pub(super) fn message(before: Option<&Status>, now: &Status) -> String {
         Some(checkpoint) => format!("resuming from checkpoint {}", checkpoint.number),
         None => "restarting from the beginning".to_owned(),
     };
-    let amount = |steps: u64, examples: u64| {
-        format!(
-            "{} step{} ({} examples)",
-            grouped(steps),
-            if steps == 1 { "" } else { "s" },
-            grouped(examples)
-        )
-    };
+    let amount =
+        |steps: u64, examples: u64| format!("{} ({})", counted(steps, "step"), counted(examples, "example"));
     match before {
         Some(before) => {
             let lost = amount(

@@ -34,7 +34,9 @@ pub(super) fn waiting(of: &Coordinator) -> String {
         (_, Some(reason)) => reason.clone(),
         (Phase::Gathering, _) => match missing(of) {
             _ if let Some((_, why)) = &of.unwritten => why.clone(),
-            missing if missing.is_empty() => "waiting for the shards to register the workers".into(),
+            missing if missing.is_empty() => {
+                "all processes have joined; waiting for the servers to be ready".into()
+            }
             missing => format!("waiting for {missing} to join"),
         },
         (Phase::Finishing, _) => {
