@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, NoReturn
 import numpy as np
 from numpy.typing import NDArray
 
-from . import _watchdog
+from . import _exit, _watchdog
 from ._errors import refused, with_hint
 from ._sources import record_user_modules
 from ._windlass import Client, Refused, WindlassError
@@ -116,7 +116,9 @@ class Launcher:
         reply = self._read()
         if "refused" in reply:
             raise Refused(reply["refused"])
-        return Client(variables=variables, untrained=untrained, **reply["admitted"])
+        client = Client(variables=variables, untrained=untrained, **reply["admitted"])
+        _exit.install_hooks()
+        return client
 
 
 def _metrics_message(result: Any) -> dict[str, Any]:

@@ -138,7 +138,6 @@ class Run:
         options |= {"examples": examples, "optimizer": optimizer, "evaluates": evaluate is not None}
         self._client = connection.join(variables, self.values, **options)
         _active_runs.append(self)
-        _exit.install_hooks()
         self._delta[:] = self.values
         self._record_step(self._client.pull(self.values))
         self.needs_initial_sync = not np.array_equal(self._delta, self.values)
