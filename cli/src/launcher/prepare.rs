@@ -42,17 +42,24 @@ pub(crate) async fn prepare(
     options: LaunchOptions,
     interrupts: &mut Interrupts,
 ) -> Outcome<PreparedRun> {
-    match start {
+    // The script's workers stay here until the run takes them over.
+    let mut script = None;
+    let prepared = match start {
         Start::New { name, directory } => {
             let location = RunLocation::new(name.as_deref(), directory.as_deref(), &config.base_name())?;
-            start_new(config, &location, None, options, interrupts).await
+            start_new(config, &location, None, options, &mut script, interrupts).await
         }
         Start::Planned { planned, directory } => {
             let location = RunLocation::new(None, Some(&directory), "")?;
-            start_new(config, &location, Some(*planned), options, interrupts).await
+            start_new(config, &location, Some(*planned), options, &mut script, interrupts).await
         }
-        Start::Resume(directory) => resume(config, directory, options, interrupts).await,
+        Start::Resume(directory) => resume(config, directory, options, &mut script, interrupts).await,
+    };
+    if let Some(mut workers) = script {
+        // Otherwise they would print errors about losing the launcher, mixed with the real one.
+        workers.children.kill().await;
     }
+    prepared
 }
 
 async fn start_new(
@@ -60,6 +67,7 @@ async fn start_new(
     location: &RunLocation,
     planned: Option<Planned>,
     options: LaunchOptions,
+    script: &mut Option<ScriptWorkers>,
     interrupts: &mut Interrupts,
 ) -> Outcome<PreparedRun> {
     // Check as much as possible before the directory exists, so that a corrected command can use the same one.
@@ -73,11 +81,11 @@ async fn start_new(
         .or_exit(Exit::Usage)?;
 
     // Only a script knows its model, so it starts first. It needs the directory for its logs.
-    let (mut claimed, mut script, mut declared) = (None, None, None);
+    let (mut claimed, mut declared) = (None, None);
     if let Some(command) = config.workload.script() {
         let (_, directory) = claimed.insert(location.claim()?);
         let (workers, model) = ScriptWorkers::start(command, &draft, directory, &options, interrupts).await?;
-        (script, declared) = (Some(workers), Some(model));
+        (*script, declared) = (Some(workers), Some(model));
     }
     let (model_spec, parameters) = declared.map(|Declared { spec, parameters }| (spec, parameters)).unzip();
     let mut planned = match planned {
@@ -109,7 +117,7 @@ async fn start_new(
         config,
         options,
         programs,
-        script,
+        script: script.take(),
         checkpoints,
         resumed: None,
     })
@@ -120,6 +128,7 @@ async fn resume(
     config: &RunConfig,
     directory: PathBuf,
     options: LaunchOptions,
+    script: &mut Option<ScriptWorkers>,
     interrupts: &mut Interrupts,
 ) -> Outcome<PreparedRun> {
     tokio::select! {
@@ -129,12 +138,12 @@ async fn resume(
     let before = run_dir::read_plan(&directory.join(PLAN_FILE))?;
     let draft = config.resumed_draft(&before)?;
     let programs = Programs::find(config.workload.program())?;
-    let (mut script, mut model_spec) = (None, None);
+    let mut model_spec = None;
     if let Some(command) = config.workload.script() {
         let (workers, model) =
             ScriptWorkers::start(command, &draft, &directory, &options, interrupts).await?;
-        model.spec.check_matches(&before.model)?;
-        (script, model_spec) = (Some(workers), Some(model.spec));
+        *script = Some(workers);
+        model_spec.insert(model.spec).check_matches(&before.model)?;
     }
     let planning = config.clone();
     let planned = interrupts.run_blocking(move || planning.resumed_plan(&before)).await?;
@@ -156,7 +165,7 @@ async fn resume(
         config,
         options,
         programs,
-        script,
+        script: script.take(),
         checkpoints,
         resumed,
     })
