@@ -64,6 +64,31 @@ def test_a_repeat_command_is_printed_only_if_it_works(workspace):
     workspace.run(*shlex.split(re.search("Repeat: *(.*)", done.stdout)[1]))
 
 
+def test_a_resumed_run_prints_no_repeat_command(workspace):
+    # Its plan records neither the initial parameters nor the schedule that it started with.
+    first = workspace.run(*"windlass train --model softmax --epochs 0.02 --run-dir run".split())
+    assert "Repeat:" in first.stdout
+    assert "Repeat:" not in workspace.run(*"windlass train --resume run --epochs 0.04".split()).stdout
+
+
+def test_exporting_a_checkpoint_of_a_finished_run_points_to_its_final_model(workspace):
+    workspace.train(script(each_step="time.sleep(0.05)"), "--workers 1 --checkpoint-every 5steps")
+    done = workspace.run(*"windlass checkpoint export run --to earlier.safetensors".split())
+    assert "run/model.safetensors" in done.stderr
+
+
+def test_a_federated_script_prints_no_traceback_when_its_run_ends(workspace):
+    # The script handles SIGTERM, so it lives to see the error.
+    command = workspace.write(f"import signal; signal.signal(signal.SIGTERM, lambda *_: None){FEDERATED}")
+    launcher = workspace.start(*"windlass train --workers 1 --mode fedavg --run-dir run --".split(), *command)
+    launcher.until(lambda: len(workspace.events("closed")) >= 1)
+    launcher.terminate()
+    launcher.finish(130)
+    log = (workspace.path / "run/logs/worker-0.log").read_text()
+    assert "interrupted" in log
+    assert "Traceback" not in log
+
+
 def test_resuming_with_another_model_leaves_the_run_unchanged(workspace):
     def files():
         return {file.name: file.read_bytes() for file in (workspace.path / "run").iterdir() if file.is_file()}
@@ -73,6 +98,7 @@ def test_resuming_with_another_model_leaves_the_run_unchanged(workspace):
     command = workspace.write(script().replace("zeros(4)", "zeros(5)"))
     done = workspace.run("windlass", "train", "--resume", "run", "--", *command, code=5)
     assert "the run has w of shape [4], but the script has w of shape [5]" in done.stderr
+    assert done.stderr.startswith("error: "), "the script printed an error of its own"
     assert files() == before
 
 

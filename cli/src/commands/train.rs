@@ -45,6 +45,7 @@ pub(super) async fn launch(
     let (started, is_json) = (options.started, options.json);
     // A command that names its run directory cannot be repeated as it is, because the directory is then taken.
     let is_repeatable = matches!(start, Start::New { name: None, directory: None });
+    let is_resumed = matches!(start, Start::Resume(_));
     let target = options.target_argument();
     let run = launcher::prepare(config, start, options, interrupts).await?;
     let (plan, directory) = (run.planned.plan.clone(), run.directory.clone());
@@ -73,7 +74,8 @@ pub(super) async fn launch(
     let repeat = match config.workload.script() {
         // A plan does not contain a script's initial parameters.
         Some(_) => is_repeatable.then(shell::own_command_line),
-        None => Some(repeat_from_plan(config, &directory, &target)),
+        // Nor does it record how a resumed run began.
+        None => (!is_resumed).then(|| repeat_from_plan(config, &directory, &target)),
     };
     let (table, next_steps) = (format_summary(&summary), next_steps(&plan, &directory, &summary, repeat));
     print(&format!(

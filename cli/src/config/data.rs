@@ -64,7 +64,11 @@ impl RunConfig {
         let path = self.settings.data.path.as_deref();
         let scorer = match &self.workload {
             _ if is_built_in(&plan.model.name) => Some(Arc::new(dataset::of_plan(&plan, path)?)),
-            Workload::BuiltIn => return Err(needs_its_workload(&plan)),
+            Workload::BuiltIn => {
+                return Err(needs_its_workload(&plan).with_hint(
+                    "add `--worker-program`; to repeat the run of a script, use its original command",
+                ));
+            }
             Workload::Script { .. } | Workload::Executable { .. } => None,
         };
         if let Some(path) = self.data_path()? {
@@ -203,7 +207,6 @@ impl RunConfig {
 /// The error for a plan with a custom model when neither a script nor a worker program is given.
 pub(super) fn needs_its_workload(plan: &Plan) -> Failure {
     Failure::usage(format!("the run {} needs the script or program that it was started with", plan.name))
-        .with_hint("add `-- python train.py`, or `--worker-program`")
 }
 
 /// A fully connected model with the right input and output sizes for the data.

@@ -58,7 +58,9 @@ impl RunConfig {
 
     fn check_workload(&self, plan: &Plan) -> Outcome<()> {
         match (&self.workload, plan.model.name == OWN_MODEL) {
-            (Workload::BuiltIn, true) => Err(needs_its_workload(plan)),
+            (Workload::BuiltIn, true) => {
+                Err(needs_its_workload(plan).with_hint("add `-- python train.py`, or `--worker-program`"))
+            }
             (Workload::Script { .. }, false) => {
                 let message = format!(
                     "the run {} trains the built-in model {}, not a script",

@@ -210,6 +210,8 @@ impl Rule {
     pub(super) fn check_workload(&self, scope: Scope) -> Outcome<()> {
         let not_with_script = || Failure::usage(format!("`--{}` cannot be used with a script", self.flag));
         match self.workloads {
+            NoScript if scope.is_script && self.flag == "plan" => Err(not_with_script()
+                .with_hint("omit it, and pass flags such as `--mode` and `--workers` directly")),
             NoScript if scope.is_script => Err(not_with_script()
                 .with_hint("the script defines its own model, data and training loop, so set this in the script")),
             ServerOptimizer if scope.is_script && !scope.has_interval => Err(not_with_script().with_hint(

@@ -17,7 +17,7 @@ use windlass_common::plan::Plan;
 
 use crate::args::{CheckpointCommand, CheckpointFlags, ExportFlags, VerifyFlags};
 use crate::error::{Failure, OrExit, Outcome};
-use crate::run_dir::{CHECKPOINTS, PLAN_FILE};
+use crate::run_dir::{CHECKPOINTS, MODEL_FILE, PLAN_FILE};
 use crate::ui::format::{bytes, counted, grouped, timestamp};
 
 /// Runs `windlass checkpoint`.
@@ -195,6 +195,13 @@ fn export(flags: &ExportFlags) -> Outcome<()> {
     if flags.to.exists() {
         return Err(Failure::usage(format!("{} already exists", flags.to.display()))
             .with_hint("remove it, or choose another file with `--to`"));
+    }
+    let final_model = Path::new(&flags.place.place).join(MODEL_FILE);
+    if final_model.exists() {
+        crate::ui::remark(&format!(
+            "note: the run has finished, and its final model is {}",
+            final_model.display()
+        ));
     }
     let store = open(&flags.place.place)?;
     let checkpoint = match flags.number {

@@ -21,18 +21,20 @@ pub(super) fn message(before: Option<&Status>, now: &Status) -> String {
         Some(checkpoint) => format!("resuming from checkpoint {}", checkpoint.number),
         None => "restarting from the beginning".to_owned(),
     };
+    let unit = if now.rounds_target > 0 { "round" } else { "step" };
+    let done = |status: &Status| if now.rounds_target > 0 { status.rounds } else { status.steps };
     let amount =
-        |steps: u64, examples: u64| format!("{} ({})", counted(steps, "step"), counted(examples, "example"));
+        |count: u64, examples: u64| format!("{} ({})", counted(count, unit), counted(examples, "example"));
     match before {
         Some(before) => {
             let lost = amount(
-                before.steps.saturating_sub(now.steps),
+                done(before).saturating_sub(done(now)),
                 before.examples.0.saturating_sub(now.examples.0),
             );
             format!("{resuming}; lost {lost}")
         }
-        None if now.steps == 0 => resuming,
-        None => format!("{resuming}, after {}", amount(now.steps, now.examples.0)),
+        None if done(now) == 0 => resuming,
+        None => format!("{resuming}, after {}", amount(done(now), now.examples.0)),
     }
 }
 
@@ -86,6 +88,8 @@ mod tests {
             "resuming from checkpoint 3; lost 432 steps (43,200 examples)"
         );
         assert_eq!(message(None, &after), "resuming from checkpoint 3, after 768 steps (76,800 examples)");
+        let in_rounds = Status { rounds: 5, rounds_target: 10, ..after };
+        assert_eq!(message(None, &in_rounds), "resuming from checkpoint 3, after 5 rounds (76,800 examples)");
         let mut after = rolled_back(0, None);
         assert_eq!(
             message(Some(&before), &after),
