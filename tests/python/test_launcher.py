@@ -33,6 +33,16 @@ def script(step=0.01, evaluate="lambda arrays: arrays[0][0]", each_step=""):
     return SCRIPT.format(step=step, evaluate=evaluate, each_step=each_step)
 
 
+def train_until(workspace, flags, condition):
+    """Trains a script that pauses before its last step until `condition(launcher)` holds."""
+    pause = "while step == 19 and not os.path.exists('continue'): time.sleep(0.05)"
+    command = workspace.write(f"import os{script(each_step=pause)}")
+    launcher = workspace.start(*f"windlass train --run-dir run --workers 1 {flags} --".split(), *command)
+    launcher.until(lambda: condition(launcher))
+    (workspace.path / "continue").touch()
+    return launcher.finish()
+
+
 def test_a_script_that_reports_only_a_loss_gets_no_accuracy_or_perplexity(workspace):
     # The loss is smallest halfway through, so the best model is not the final one.
     source = script(0.1, "lambda arrays: {'loss': 0.25 + abs(arrays[0][0] - 1)}", "time.sleep(0.1)")
@@ -72,7 +82,7 @@ def test_a_resumed_run_prints_no_repeat_command(workspace):
 
 
 def test_exporting_a_checkpoint_of_a_finished_run_points_to_its_final_model(workspace):
-    workspace.train(script(each_step="time.sleep(0.05)"), "--workers 1 --checkpoint-every 5steps")
+    train_until(workspace, "--checkpoint-every 5steps", lambda _: workspace.events("checkpoint"))
     done = workspace.run(*"windlass checkpoint export run --to earlier.safetensors".split())
     assert "run/model.safetensors" in done.stderr
 
@@ -145,10 +155,10 @@ def test_tensorboard_shows_every_logged_value(workspace):
 
 
 def test_an_elastic_run_does_not_suggest_the_built_in_worker(workspace):
-    # The suggestion appears when the launcher sees training in progress, so the run must last a moment.
-    flags = "--workers 1 --membership elastic --workers-max 2"
-    done = workspace.train(script(each_step="time.sleep(0.1)"), flags)
-    assert "resume with a larger `--workers`" in done.stderr
+    flags = "--membership elastic --workers-max 2"
+    done = train_until(
+        workspace, flags, lambda launcher: "resume with a larger `--workers`" in launcher.output
+    )
     assert "windlass-worker" not in done.stdout + done.stderr
 
 
