@@ -13,6 +13,7 @@ mod shard;
 pub use checkpoint::beginning::{Progress, begin_with};
 pub use checkpoint::place::{check_checkpoint_location, checkpoint_location, claim_checkpoint_location};
 pub use connections::flow_control::limits;
+pub use coordinator::event_log::shorten::is_about_push;
 pub use coordinator::profiles::LastStatus;
 pub use coordinator::{DECISIONS_FILE, EVENTS_FILE, has_begun};
 pub use run::directory::{CHECKPOINTS, MODEL_FILE, PLAN_FILE, STATUS_FILE, SUMMARY_FILE};

@@ -234,7 +234,7 @@ async fn observing(scene: &Scene) -> (StatusStream, SnapshotReader) {
 
 /// Of messages like this one, how many fit after the first into a window that nobody empties.
 fn fitting(body: Body) -> usize {
-    let first = frame_bytes(Body::JoinWorker { process: 1 });
+    let first = frame_bytes(Body::JoinWorker { process: 1, is_loading: false });
     (WINDOW as usize - first) / frame_bytes(body)
 }
 
@@ -269,6 +269,9 @@ fn of_client() -> Vec<Case> {
         }),
         case(&["Client::join"], "a coordinator that is mute", COORDINATOR_SILENT, async {
             said(Client::join(play(Mute, Shard::Mute).join(PATIENCE)).await)
+        }),
+        case(&["Client::join_before_loading"], "a coordinator that is mute", COORDINATOR_SILENT, async {
+            said(Client::join_before_loading(play(Mute, Shard::Mute).join(PATIENCE)).await)
         }),
         case(&["Client::join"], "half a frame", COORDINATOR_SILENT, async {
             let scene = play(Half, Shard::Mute);

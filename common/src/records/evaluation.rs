@@ -31,6 +31,10 @@ pub struct Evaluation {
     pub at_us: u64,
     /// Optimizer steps applied, if that is the same number on all shards.
     pub step: Option<u64>,
+    /// The evaluation point: the examples, or rounds in fedavg, divided by the evaluation interval. `None` for a
+    /// final model between two points.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub point: Option<u64>,
     /// The result.
     #[serde(flatten)]
     pub metrics: Metrics,
@@ -56,7 +60,7 @@ impl Evaluation {
             true => (Some(step), Consistency::OneStep),
             false => (None, Consistency::NewestOfEachShard),
         };
-        Self { examples, pushes: 0, at_us: 0, step, metrics, consistent }
+        Self { examples, pushes: 0, at_us: 0, step, point: None, metrics, consistent }
     }
 
     /// Whether the accuracy is higher, or equal with a lower loss.

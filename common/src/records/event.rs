@@ -26,7 +26,7 @@ pub struct EventLine {
 #[serde(tag = "event", rename_all = "lowercase")]
 #[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum Event {
-    /// All planned processes have joined, and training starts or resumes.
+    /// All planned processes are ready, and training starts or resumes.
     Started,
     /// A push changed the parameters of a shard.
     Applied(PushRecord),
@@ -36,6 +36,9 @@ pub enum Event {
     Void(PushRecord),
     /// A point of the training curves.
     Progress(CurvePoint),
+    /// All shards have reached an evaluation point. The time is that of shard 0.
+    #[serde(rename = "evaluation point")]
+    EvaluationPoint(EvaluationPoint),
     /// The time that a worker or shard 0 spent on these federated rounds since its last such line.
     Times { source: Source, rounds: Vec<(Step, Times)> },
     /// A worker joined, left or was lost. `what` is for people to read.
@@ -64,7 +67,7 @@ pub enum Event {
     Closed(RoundRecord),
     /// A step or round closes without a push.
     Abandoned(RoundRecord),
-    /// A client dropped out of a round.
+    /// A client dropped out of a round, or of a step of its worker in modes without rounds.
     Dropped { step: Step, client: ClientId },
     /// A checkpoint is complete.
     Checkpoint { number: u64 },
@@ -155,6 +158,23 @@ pub struct CurvePoint {
     pub staleness: Option<f64>,
     /// The learning rate of the servers.
     pub rate: Option<f32>,
+}
+
+/// What a run had cost when it reached an evaluation point. Bytes count from the start of the servers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EvaluationPoint {
+    /// The number of the point, as in [`Evaluation::point`](super::Evaluation::point).
+    pub point: u64,
+    /// Examples whose gradients were computed for late or void pushes.
+    pub examples_wasted: u64,
+    /// Gradient bytes that servers received, after compression.
+    pub payload_bytes_up: u64,
+    /// Parameter bytes that servers sent, after compression.
+    pub payload_bytes_down: u64,
+    /// UDP payload bytes that servers received.
+    pub wire_bytes_up: u64,
+    /// UDP payload bytes that servers sent.
+    pub wire_bytes_down: u64,
 }
 
 impl RoundRecord {

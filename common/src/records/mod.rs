@@ -18,6 +18,8 @@ mod summary;
 
 pub use decision::{Decision, Placed};
 pub use evaluation::{Consistency, Evaluation, Metrics};
-pub use event::{CurvePoint, Event, EventLine, PushRecord, RoundRecord};
+pub use event::{CurvePoint, EvaluationPoint, Event, EventLine, PushRecord, RoundRecord};
 pub use overruns::Overruns;
-pub use summary::{COMPLETED, ClientTally, Costs, LauncherSummary, Limit, Spread, Summary, TimeShares};
+pub use summary::{
+    COMPLETED, ClientTally, Costs, LauncherSummary, Limit, Machine, Spread, Summary, TimeShares,
+};

@@ -69,6 +69,9 @@ pub struct Summary {
     /// The counts of each client, in federated modes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub client_tallies: Vec<ClientTally>,
+    /// The applied pushes of each worker. Earlier releases did not record them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub worker_pushes: Vec<u64>,
     /// When step 0 began, in microseconds since 1970.
     pub started_us: Option<u64>,
     /// When the first step was applied, in microseconds since 1970.
@@ -141,6 +144,18 @@ pub struct LauncherSummary {
     /// The peak throughput of the machine or its emulated links, if it is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limit: Option<Limit>,
+    /// The machine, if all processes ran on one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub machine: Option<Machine>,
+    /// The script with its arguments, or the custom worker program.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub command: Vec<String>,
+    /// A hash of the Python and shell files that the command names, as they were when the run started.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub script_hash: Option<String>,
+    /// The model that the run started from.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub init_from: Option<String>,
     /// All evaluations, in order.
     pub evaluations: Vec<Evaluation>,
 }
@@ -152,18 +167,27 @@ impl LauncherSummary {
     }
 }
 
+/// The machine that a run used.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Machine {
+    /// The name of its CPU, or its architecture.
+    pub cpu: String,
+    /// The cores that the run was allowed to use.
+    pub cores: u32,
+}
+
 /// The counts of one client over the rounds of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientTally {
     /// The client's number.
     pub client: u32,
-    /// Rounds that selected it.
+    /// How often it was selected.
     pub asked: u64,
     /// Its pushes that were aggregated; without rounds, those that were applied.
     pub aggregated: u64,
     /// Its pushes that were late.
     pub late: u64,
-    /// Rounds in which it dropped out.
+    /// How often it dropped out.
     pub dropped: u64,
 }
 

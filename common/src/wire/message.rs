@@ -46,8 +46,10 @@ pub struct Header {
 pub enum Body {
     // To the coordinator, on the control stream.
     /// A worker asks to take part. `process` is its process id, with which the program that started it can
-    /// report its end ([`Body::Exited`]).
-    JoinWorker { process: u32 },
+    /// report its end ([`Body::Exited`]). With `is_loading`, training does not start before its [`Body::Loaded`].
+    JoinWorker { process: u32, is_loading: bool },
+    /// A worker has loaded its data, and is ready to train.
+    Loaded,
     /// A server offers itself. Others reach it at `address`, or else at this port of the address that it
     /// connects from. `copies` describes in JSON the shards that it has from an earlier lineage of the run.
     JoinServer { address: Option<String>, port: u16, copies: Vec<String> },
@@ -427,6 +429,8 @@ pub enum Report {
     Records(Vec<Record>),
     /// The state of the shard, sent about once a second.
     Shard(ShardReport),
+    /// The shard reached an evaluation point at this time, when its server had exchanged these bytes.
+    EvaluationPoint { point: u64, at_us: u64, meter: Meter },
     /// No further push is applied. `next` has for each worker the first push that has not been settled here.
     Paused { checkpoint: u64, next: Vec<(WorkerId, Sequence)> },
     /// The checkpoint has been taken, and the shard goes on.

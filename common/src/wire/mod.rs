@@ -25,7 +25,7 @@ pub use status::{
 };
 
 /// The version of the messages. A program of another version is refused for that.
-pub const PROTOCOL: u16 = 19;
+pub const PROTOCOL: u16 = 20;
 /// Longest header, in bytes. A plan with the most variables fits.
 pub const HEADER_BYTES_MAX: usize = 32 << 20;
 
@@ -203,7 +203,7 @@ mod tests {
         let missing = vec![WorkerId(1), WorkerId(2)];
         for body in [
             push(),
-            Body::JoinWorker { process: 9 },
+            Body::JoinWorker { process: 9, is_loading: false },
             Body::JoinServer { address: Some("ps1:7171".into()), port: 7171, copies: Vec::new() },
             Body::Waiting { step: Step(3), wait: Wait::Pushes { step: Step(2), missing } },
             Body::Rejected { sequence: Some(Sequence(1)), reason: Reject::NoExamples },
@@ -231,7 +231,7 @@ mod tests {
 
     #[test]
     fn another_protocol_is_refused_by_name() {
-        let mut other = header(Body::JoinWorker { process: 9 });
+        let mut other = header(Body::JoinWorker { process: 9, is_loading: false });
         other.protocol = 1;
         let error = Header::decode(&encoded(&other)).unwrap_err().to_string();
         assert_eq!(error, format!("the peer uses protocol 1, but this program uses protocol {PROTOCOL}"));

@@ -63,7 +63,12 @@ impl Cluster {
         }
         for worker in (0..workers).map(WorkerId) {
             let (session, process) = (SessionId(worker.0.into()), 1);
-            cluster.to_coordinator.push_back(coordinator::Event::WorkerJoined { session, worker, process });
+            cluster.to_coordinator.push_back(coordinator::Event::WorkerJoined {
+                session,
+                worker,
+                process,
+                is_loading: false,
+            });
         }
         cluster
     }

@@ -88,9 +88,10 @@ impl Reader {
     async fn take(&mut self, body: Body) -> Result<(), SessionError> {
         let session = self.session;
         let event = match (body, self.peer) {
-            (Body::JoinWorker { process }, Role::Worker(worker)) => {
-                Event::WorkerJoined { session, worker, process }
+            (Body::JoinWorker { process, is_loading }, Role::Worker(worker)) => {
+                Event::WorkerJoined { session, worker, process, is_loading }
             }
+            (Body::Loaded, Role::Worker(_)) => Event::WorkerLoaded { session },
             (
                 Body::Heartbeat { step, local_steps, bytes_up, bytes_down, profile, overruns },
                 Role::Worker(_),

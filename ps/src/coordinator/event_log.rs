@@ -1,6 +1,6 @@
 //! Writes the log of a run: what happens to pushes, members, rounds and checkpoints, as lines of JSON.
 
-mod shorten;
+pub(crate) mod shorten;
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};

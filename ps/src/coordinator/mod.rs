@@ -4,6 +4,7 @@ pub(crate) mod control;
 pub(crate) mod counted;
 pub(crate) mod curve;
 pub(crate) mod decisions;
+mod evaluation_points;
 pub(crate) mod event_log;
 pub(crate) mod message;
 pub(crate) mod profiles;

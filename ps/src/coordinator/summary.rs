@@ -37,6 +37,9 @@ pub(crate) struct Tally {
     /// Steps or rounds that were closed without a push.
     abandoned: u64,
     clients: BTreeMap<u32, ClientTally>,
+    /// The applied pushes of each worker.
+    #[serde(default)]
+    workers: BTreeMap<u32, u64>,
     /// The clients that the open round asked, and those that dropped out. Checkpoints do not hold them, since
     /// the round is opened again.
     #[serde(default, skip_serializing_if = "Open::is_none")]
@@ -126,7 +129,9 @@ impl Tally {
             }
             Event::Dropped { client, .. } => {
                 self.client(*client).dropped += 1;
-                self.open.dropped.push(*client);
+                if !self.open.is_none() {
+                    self.open.dropped.push(*client);
+                }
             }
             Event::Closed(_) => self.open = Open::default(),
             Event::Abandoned(_) => {
@@ -137,6 +142,7 @@ impl Tally {
                 *self.staleness.entry(push.staleness.unwrap_or_default()).or_default() += 1;
                 if push.shard == ShardId(0) {
                     self.pushes += 1;
+                    *self.workers.entry(push.worker.0).or_default() += 1;
                     self.steps = push.version.unwrap_or_default().0;
                     self.examples = push.examples_applied.0;
                     self.first_us.get_or_insert(line.at_us);
@@ -195,6 +201,12 @@ impl Tally {
         let first_pushes = self.pushes.checked_div(self.steps).unwrap_or(0);
         let idle =
             |r: &WorkerReport| (r.active_us > 0).then(|| 1.0 - r.compute_us as f64 / r.active_us as f64);
+        // Without rounds, the workers select the clients, and each selection has one of these outcomes.
+        let with_asked = |tally: ClientTally| match has_rounds {
+            true => tally,
+            false => ClientTally { asked: tally.aggregated + tally.late + tally.dropped, ..tally },
+        };
+        let pushes_of = |worker: WorkerId| self.workers.get(&worker.0).copied().unwrap_or(0);
         let (completed, reason, failure_kind) = match stop {
             Stop::Completed => (true, COMPLETED.to_owned(), None),
             Stop::Failed { reason, kind } => (false, reason.clone(), *kind),
@@ -226,7 +238,8 @@ impl Tally {
             terms: status.membership.0,
             lineage: status.checkpoints.lineage.0,
             clients: plan.clients.count,
-            client_tallies: self.clients.values().copied().collect(),
+            client_tallies: self.clients.values().copied().map(with_asked).collect(),
+            worker_pushes: plan.cluster.possible_workers().map(pushes_of).collect(),
             started_us: self.started_us,
             first_step_us: self.first_us,
             last_step_us: self.last_us,

@@ -23,6 +23,7 @@ use crate::connections::meter::Meters;
 use crate::coordinator::counted::Counted;
 use crate::coordinator::curve::Curve;
 use crate::coordinator::decisions::{DECISIONS_FILE, Decisions};
+use crate::coordinator::evaluation_points::EvaluationPoints;
 use crate::coordinator::event_log::EventLog;
 use crate::coordinator::message::{Input, LineageEnd, Outgoing, PlacedShards, PlacementOnce, in_words};
 use crate::coordinator::profiles::Profiles;
@@ -110,6 +111,7 @@ pub(crate) fn spawn(
         meters,
         profiles: Profiles::default(),
         curve: Curve::default(),
+        evaluation_points: EvaluationPoints::default(),
         next_alive: Instant::now() + ALIVE_EVERY,
         ended: Some(ended),
     };
@@ -158,6 +160,7 @@ struct Thread {
     meters: Arc<Meters>,
     profiles: Profiles,
     curve: Curve,
+    evaluation_points: EvaluationPoints,
     next_alive: Instant,
     /// Taken when this lineage of the run ends.
     ended: Option<oneshot::Sender<LineageEnd>>,
@@ -210,6 +213,12 @@ impl Thread {
             }
             Input::Profiles(profiles) => self.take_profiles(profiles),
             Input::Overruns(overruns) => self.tally.add_overruns(overruns),
+            Input::Event(Event::Report {
+                shard,
+                report: Report::EvaluationPoint { point, at_us, meter },
+            }) => {
+                self.log_evaluation_point(shard, point, at_us, meter);
+            }
             Input::Event(event) => {
                 if let Event::Report { shard, report: Report::Records(records) } = &event {
                     self.note(*shard, records);

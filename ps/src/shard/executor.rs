@@ -52,6 +52,8 @@ pub(super) struct ShardExecutor {
     /// The standby is complete when it has confirmed the entry with this number. `u64::MAX` once that is
     /// reported.
     full_at: Option<u64>,
+    /// The last evaluation point that has been reported.
+    evaluation_point: u64,
     meters: Arc<Meters>,
     profiler: Profiler,
     /// Messages for the coordinator, in order.
@@ -68,6 +70,7 @@ impl ShardExecutor {
         profiler: Profiler,
     ) -> Self {
         let sends_receipts = shard.receipts_matter();
+        let evaluation_point = shard.evaluation_points_after(0).next().map_or(0, |(point, _)| point);
         let mut desk = Self {
             shard,
             queue,
@@ -79,6 +82,7 @@ impl ShardExecutor {
             has_links,
             sends_receipts,
             full_at: None,
+            evaluation_point,
             meters,
             profiler,
             outbox: Vec::new(),
@@ -98,12 +102,28 @@ impl ShardExecutor {
         if let Some(work) = work {
             self.profiler.record(work, now, clock::now());
         }
+        // The bytes are read first, because the replies belong to the next step.
+        let reached = self.new_evaluation_points();
         self.act();
+        if !reached.is_empty() {
+            self.tell_records();
+            self.outbox.extend(reached.into_iter().rev().map(ShardMessage::Report));
+        }
         let is_far_behind = self.gate.unconfirmed() > UNCONFIRMED_MAX;
         if is_far_behind && self.standby.is_some() && !self.gate.is_shut() {
             self.shut();
         }
         self.meters.worked(begun.elapsed());
+    }
+
+    /// Reports of the evaluation points that the shard has just reached, newest first.
+    fn new_evaluation_points(&mut self) -> Vec<Report> {
+        let (mut reports, last) = (Vec::new(), self.evaluation_point);
+        for (point, at) in self.shard.evaluation_points_after(last) {
+            self.evaluation_point = self.evaluation_point.max(point);
+            reports.push(Report::EvaluationPoint { point, at_us: at.0, meter: self.meters.total() });
+        }
+        reports
     }
 
     /// Lets the shard check its time limits, and passes on the records that have gathered.

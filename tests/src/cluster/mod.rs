@@ -189,7 +189,10 @@ impl<'a> Cluster<'a> {
             None => Driver::new((worker, life), self.run, &self.plan, sessions, silent),
         };
         self.seats.insert(worker, Seat { life, driver: Some(driver), away: None, session });
-        self.tell_coordinator(node, coordinator::Event::WorkerJoined { session, worker, process: 0 });
+        self.tell_coordinator(
+            node,
+            coordinator::Event::WorkerJoined { session, worker, process: 0, is_loading: false },
+        );
     }
 
     /// Opens a session, whose answers go from one node to the other.

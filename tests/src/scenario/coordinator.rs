@@ -108,8 +108,10 @@ impl Played {
             "worker" => {
                 let who = first()?;
                 let (worker, process) = (command::worker(&who)?, command.or("process", 0)?);
-                Event::WorkerJoined { worker, session: self.open_session(&who), process }
+                let is_loading = command.has("loading");
+                Event::WorkerJoined { worker, session: self.open_session(&who), process, is_loading }
             }
+            "loaded" => Event::WorkerLoaded { session: self.session(&first()?)? },
             "observer" => Event::ObserverJoined { session: self.open_session(&first()?) },
             "leave" => {
                 let report = WorkerReport { finished: command.has("finished"), ..WorkerReport::default() };

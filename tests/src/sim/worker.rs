@@ -197,7 +197,8 @@ impl World<'_> {
             seat.phase = Phase::Joining;
             seat.heard_control = now;
             self.expect_answer(worker);
-            let joined = coordinator::Event::WorkerJoined { session, worker, process: life };
+            let joined =
+                coordinator::Event::WorkerJoined { session, worker, process: life, is_loading: false };
             self.send(control, UP, Message::Coordinator(joined));
         } else if self.seat(worker).has_reached_all() {
             self.take_up_work(worker);

@@ -141,7 +141,8 @@ impl BlockingClient {
         Self::join_describing(options, None, interrupted)
     }
 
-    /// As [`join`](Self::join), with what [`Client::join_by`] takes.
+    /// As [`join`](Self::join). With `describe`, the worker loads its data afterward, as with
+    /// [`Client::join_before_loading`].
     pub(crate) fn join_describing(
         options: JoinOptions,
         describe: Option<Describe>,
@@ -158,7 +159,8 @@ impl BlockingClient {
         mut interrupted: Interrupted,
     ) -> Result<Self, ClientError> {
         let driver = Arc::new(IoDriver::new().map_err(ClientError::Thread)?);
-        let mut client = driver.drive(interrupted.or(Client::join_by(options, describe)))?;
+        let is_loading = describe.is_some();
+        let mut client = driver.drive(interrupted.or(Client::join_by(options, describe, is_loading)))?;
         let (plan, worker, values) = (client.plan().clone(), client.worker(), client.values().len());
         let (assigned, timeline) = (client.assigned(), Arc::clone(&client.timeline));
         interrupted.stays =

@@ -277,8 +277,8 @@ impl Drop for ControlStream {
 }
 
 /// The first message of a worker.
-pub(super) fn joining() -> Body {
-    Body::JoinWorker { process: std::process::id() }
+pub(super) fn joining(is_loading: bool) -> Body {
+    Body::JoinWorker { process: std::process::id(), is_loading }
 }
 
 /// Why the coordinator has broken off the control stream. A stream may end before its connection, or without

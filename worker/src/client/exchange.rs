@@ -36,6 +36,10 @@ impl Client {
         mut going: OutgoingPush,
         mut sink: Destination<'_>,
     ) -> Result<Next, ClientError> {
+        if std::mem::take(&mut self.is_loading) {
+            // If this is not delivered, the request fails too, and the worker rejoins as one that is ready.
+            let _ = self.session.say(Body::Loaded).await;
+        }
         let mut effects = Vec::new();
         self.times.hold = HeldTime::default();
         self.timeline.begin(Instant::now());
@@ -269,7 +273,8 @@ impl Client {
         let (run, coordinator) = (self.session.envelope.run, &self.options.coordinator);
         let run_ends = &self.run_ends;
         self.session =
-            ControlStream::join(&self.endpoint, coordinator, joining(), within, patience, run_ends).await?;
+            ControlStream::join(&self.endpoint, coordinator, joining(false), within, patience, run_ends)
+                .await?;
         if self.session.envelope.run != run {
             return Err(ClientError::Ended("a different run is now at the coordinator's address".into()));
         }

@@ -116,6 +116,8 @@ pub struct Client {
     session: ControlStream,
     /// Whether the coordinator has said that the run is about to end.
     run_ends: Arc<AtomicBool>,
+    /// Whether the start of training still waits for this worker's first request.
+    is_loading: bool,
     /// Steps that this worker has made by itself between pushes.
     local_steps: Arc<AtomicU64>,
     connections: Vec<Connection>,
@@ -143,7 +145,16 @@ impl Client {
     /// # Errors
     /// If the coordinator or a server cannot be reached in time, says nothing, or refuses this worker.
     pub async fn join(options: JoinOptions) -> Result<Self, ClientError> {
-        Self::join_by(options, None).await
+        Self::join_by(options, None, false).await
+    }
+
+    /// As [`join`](Self::join), for a worker that loads its data afterward. Training and its clock do not start
+    /// before this worker's first pull.
+    ///
+    /// # Errors
+    /// As [`join`](Self::join).
+    pub async fn join_before_loading(options: JoinOptions) -> Result<Self, ClientError> {
+        Self::join_by(options, None, true).await
     }
 
     /// Behind a pointer, so that it is built once, and not again into each program.
@@ -151,6 +162,7 @@ impl Client {
     pub(crate) fn join_by(
         options: JoinOptions,
         describe: Option<Describe>,
+        is_loading: bool,
     ) -> BoxFuture<'static, Result<Self, ClientError>> {
         Box::pin(async move {
             let Role::Worker(_) = options.identity.role() else {
@@ -161,8 +173,15 @@ impl Client {
             let (coordinator, run_ends) = (&options.coordinator, Arc::default());
             let mut times = 0;
             let (mut session, placement, (connections, links)) = loop {
-                let joined =
-                    ControlStream::join(&endpoint, coordinator, joining(), within, patience, &run_ends).await;
+                let joined = ControlStream::join(
+                    &endpoint,
+                    coordinator,
+                    joining(is_loading),
+                    within,
+                    patience,
+                    &run_ends,
+                )
+                .await;
                 let session = match joined {
                     Err(ClientError::AskedForData { plan }) => {
                         let waits = (within, patience);
@@ -201,6 +220,7 @@ impl Client {
                 options,
                 session,
                 run_ends,
+                is_loading,
                 local_steps,
                 connections,
                 links,

@@ -37,7 +37,7 @@ pub(super) async fn tell(
     let worker = if let Role::Worker(worker) = endpoint.role() { worker } else { WorkerId(0) };
     let envelope = Envelope { worker, ..Envelope::default() };
     let mut buffer = AlignedVec::new();
-    for body in [joining(), Body::DataMoments(moments)] {
+    for body in [joining(true), Body::DataMoments(moments)] {
         send(&mut sender, &mut buffer, envelope.header(body), COORDINATOR).await?;
     }
     loop {

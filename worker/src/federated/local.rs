@@ -103,6 +103,16 @@ impl LocalTraining {
     }
 }
 
+/// The examples, counted with repetition, that [`LocalTraining::train`] processes for a client with `size` examples.
+pub fn planned_work(work: &LocalWork, size: u64, (seed, client, round): (u64, ClientId, u64)) -> u64 {
+    let Some(steps) = work.steps.filter(|_| size > 0) else {
+        return size * passes(work, seed, client, round);
+    };
+    let batch = work.batch.map_or(size, |batch| size.min(batch.into()));
+    let steps_per_epoch = size.div_ceil(batch);
+    steps / steps_per_epoch * size + steps % steps_per_epoch * batch
+}
+
 /// The passes of a client in a round; no limit if its steps are counted.
 fn passes(work: &LocalWork, seed: u64, client: ClientId, round: u64) -> u64 {
     match work.steps {
@@ -217,6 +227,7 @@ mod tests {
         let start = vec![0.1; 16];
         let counted = |work, client| {
             let (done, _) = trained(work, client, 0, &start);
+            assert_eq!(done.work, planned_work(&work, [6, 4][client as usize], (1, ClientId(client), 0)));
             (done.steps, done.work)
         };
         assert_eq!(counted(WORK, 0), (2, 6), "a batch of 4 and what is left");

@@ -15,7 +15,7 @@ use windlass_common::rng::{Purpose, Rng};
 use windlass_common::wire::WorkerReport;
 use windlass_process::{Failure, OrExit};
 
-pub use local::{Done, LocalTraining, straggles};
+pub use local::{Done, LocalTraining, planned_work, straggles};
 
 use crate::client::{BlockingClient, Gradient, Next, PushResult, Work};
 use crate::data::Owned;
@@ -77,6 +77,15 @@ pub(crate) fn train(
     })
 }
 
+/// Whether a client drops out of a round, by chance or as a straggler whose work is dropped.
+pub fn drops_out(work: &LocalWork, dropout: f64, (seed, client, round): (u64, ClientId, u64)) -> bool {
+    let purpose = Purpose::Dropout { client: client.0, round };
+    let by_chance = dropout > 0.0 && Rng::new(seed, purpose).unit() < dropout;
+    let for_lack_of_time =
+        work.straggler_work == StragglerWork::Dropped && straggles(work, seed, client, round).is_some();
+    by_chance || for_lack_of_time
+}
+
 impl Trainer<'_> {
     /// In each round, trains the clients in the cohort that are assigned to this worker.
     fn rounds(&mut self, first: Next) -> Result<(), Failure> {
@@ -111,6 +120,7 @@ impl Trainer<'_> {
             let mut client = cohort::next_client(self.seed, worker, draw, &assigned);
             while self.drops_out(client, Step(draw)) {
                 // The client drops out before it begins, and another takes its place.
+                self.client.drop_out(client).map_err(failure)?;
                 draw += 1;
                 client = cohort::next_client(self.seed, worker, draw, &assigned);
             }
@@ -122,11 +132,7 @@ impl Trainer<'_> {
     }
 
     fn drops_out(&self, client: ClientId, round: Step) -> bool {
-        let purpose = Purpose::Dropout { client: client.0, round: round.0 };
-        let by_chance = self.dropout > 0.0 && Rng::new(self.seed, purpose).unit() < self.dropout;
-        let for_lack_of_time = self.work.straggler_work == StragglerWork::Dropped
-            && straggles(&self.work, self.seed, client, round.0).is_some();
-        by_chance || for_lack_of_time
+        drops_out(&self.work, self.dropout, (self.seed, client, round.0))
     }
 
     fn trained(&mut self, client: ClientId, round: Step) -> Result<(Gradient, Work), Failure> {

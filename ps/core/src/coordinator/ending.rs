@@ -143,7 +143,7 @@ impl Coordinator {
         }
     }
 
-    fn give_up_the_lost(&mut self, now: Time, deadline: u64, out: &mut Vec<Effect>) {
+    pub(super) fn give_up_the_lost(&mut self, now: Time, deadline: u64, out: &mut Vec<Effect>) {
         let is_lost = |w: &Worker| matches!(w.state, WorkerState::Silent | WorkerState::Dead);
         let late = |w: &Worker| is_lost(w) && now >= w.lost_at.plus_seconds(deadline);
         let anyone = self.workers.values().any(Worker::is_active);

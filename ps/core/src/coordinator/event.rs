@@ -31,6 +31,13 @@ pub enum Event {
         worker: WorkerId,
         /// Its process id, by its own account.
         process: u32,
+        /// Whether it has yet to load its data.
+        is_loading: bool,
+    },
+    /// A worker has loaded its data.
+    WorkerLoaded {
+        /// Its control stream.
+        session: SessionId,
     },
     /// An observer wants to be told where the shards are, and then to be sent the status of the run.
     ObserverJoined {

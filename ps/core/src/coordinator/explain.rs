@@ -32,6 +32,10 @@ const QUEUE_LONG: u32 = 128;
 pub(super) fn waiting(of: &Coordinator) -> String {
     match (of.phase, &of.failure) {
         (_, Some(reason)) => reason.clone(),
+        (Phase::Gathering, _) if of.loading_since.is_some() => {
+            let names: Vec<String> = of.loading().map(|id| id.to_string()).collect();
+            format!("loading the data on {}", names.join(", "))
+        }
         (Phase::Gathering, _) => match missing(of) {
             _ if let Some((_, why)) = &of.unwritten => why.clone(),
             missing if missing.is_empty() => {
@@ -142,7 +146,7 @@ pub(super) fn advice(of: &Coordinator, status: &Status) -> Vec<String> {
 
 fn of_gathering(of: &Coordinator, status: &Status) -> Option<String> {
     let waited = of.now.seconds_since(of.began);
-    if waited < GATHERING_S {
+    if waited < GATHERING_S || of.loading_since.is_some() {
         return None;
     }
     let left = of.plan.cluster.join_deadline_s.saturating_sub(waited);

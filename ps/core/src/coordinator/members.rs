@@ -25,6 +25,8 @@ pub(super) struct Worker {
     pub(super) incarnation: Incarnation,
     /// Whether steps and rounds count on it.
     pub(super) member: bool,
+    /// Whether it has yet to load its data.
+    pub(super) is_loading: bool,
     /// Whether it makes no further push.
     pub(super) is_done: bool,
     /// Whether it has reported that it cannot take part.
@@ -69,6 +71,7 @@ impl Worker {
             process: 0,
             incarnation: Incarnation(0),
             member: false,
+            is_loading: false,
             is_done: false,
             has_withdrawn: false,
             pending: None,
@@ -164,7 +167,7 @@ impl Coordinator {
         now: Time,
         session: SessionId,
         id: WorkerId,
-        process: u32,
+        (process, is_loading): (u32, bool),
         out: &mut Vec<Effect>,
     ) {
         if self.is_over() {
@@ -187,6 +190,7 @@ impl Coordinator {
             process,
             incarnation,
             member: true,
+            is_loading,
             is_done: worker.is_done,
             pending: Some(Pending::default()),
             report: worker.report,
@@ -317,24 +321,6 @@ impl Coordinator {
             Phase::Finishing => self.finalize_if_settled(out),
             Phase::Done | Phase::Failed => {}
         }
-    }
-
-    fn start_if_ready(&mut self, now: Time, out: &mut Vec<Effect>) {
-        if self.workers.values().filter(|w| w.is_ready()).count() < self.workers_to_begin() {
-            return;
-        }
-        self.phase = Phase::Training;
-        self.closing.begin(&self.ready());
-        out.push(Effect::Started);
-        let moved = self.deal_hosts();
-        if !moved.is_empty() {
-            self.admit(&moved, out);
-            self.tell_hosts(&moved, None, out);
-        }
-        self.to_all_shards(&Order::Start, out);
-        self.open_round(now, out);
-        // In a run that goes on again, they may have said so before.
-        self.conclude_if_all_done(out);
     }
 
     fn open_round_if_none(&mut self, now: Time, out: &mut Vec<Effect>) {

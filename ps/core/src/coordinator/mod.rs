@@ -10,6 +10,7 @@ mod members;
 mod progress;
 mod replica_placement;
 mod rounds;
+mod start;
 mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -67,6 +68,8 @@ pub struct Coordinator {
     /// The time of the last event.
     now: Time,
     began: Time,
+    /// When enough workers had joined, while the start waits for some of them to load their data.
+    loading_since: Option<Time>,
     told: Time,
     servers: BTreeMap<ServerId, Server>,
     /// The servers of each shard, once they have been decided, and the shards whose standby is complete.
@@ -214,6 +217,7 @@ impl Coordinator {
             membership: state.membership,
             now,
             began: now,
+            loading_since: None,
             told: now,
             servers: BTreeMap::new(),
             placement: Vec::new(),
@@ -282,9 +286,10 @@ impl Coordinator {
             Event::ServerJoined { session, server, address, copies } => {
                 self.server_joined(session, server, (address, copies), out)
             }
-            Event::WorkerJoined { session, worker, process } => {
-                self.worker_joined(now, session, worker, process, out)
+            Event::WorkerJoined { session, worker, process, is_loading } => {
+                self.worker_joined(now, session, worker, (process, is_loading), out)
             }
+            Event::WorkerLoaded { session } => self.worker_loaded(now, session, out),
             Event::ObserverJoined { session } => self.observer_joined(session, self.is_placed(), out),
             Event::WatcherJoined { session } => self.observer_joined(session, true, out),
             Event::WorkerDone { session } => self.worker_done(now, session, out),
@@ -354,6 +359,8 @@ impl Coordinator {
             Report::Taken { checkpoint } => self.taken(shard, checkpoint),
             Report::Kept { checkpoint, part } => self.kept(now, shard, checkpoint, part, out),
             Report::Shard(report) => self.shard_reports.report(now, shard, report),
+            // It is only logged.
+            Report::EvaluationPoint { .. } => {}
             Report::Replicated => self.replicated(shard, out),
             Report::NotReplicated { why } => self.not_replicated(now, shard, why),
             Report::StandbyLost { why } => self.standby_lost(shard, &why, out),
@@ -422,7 +429,13 @@ impl Coordinator {
         out: &mut Vec<Effect>,
     ) {
         let Some(worker) = self.worker_at(session) else { return };
-        let Some(rounds) = &mut self.rounds else { return };
+        let Some(rounds) = &mut self.rounds else {
+            // Without rounds nothing waits for the client, so the dropout is only counted.
+            if self.plan.mode.local().is_some() && client.0 < self.plan.clients.count {
+                out.push(Effect::Dropped { step, client });
+            }
+            return;
+        };
         if rounds.dropped(client, worker, step) {
             rounds.heard(now);
             out.push(Effect::Dropped { step, client });
@@ -489,6 +502,7 @@ impl Coordinator {
 
     fn tick(&mut self, now: Time, out: &mut Vec<Effect>) {
         match self.phase {
+            Phase::Gathering if self.loading_since.is_some() => self.await_loading(now, out),
             Phase::Gathering => self.gather(now, out),
             Phase::Training => {
                 self.expire_leases(now, out);

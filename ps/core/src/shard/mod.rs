@@ -248,6 +248,11 @@ impl<B: PushedGradient> Shard<B> {
         self.store.snapshot(self.open, self.made)
     }
 
+    /// The evaluation points after `point` that the shard has reached, newest first, with their times.
+    pub fn evaluation_points_after(&self, point: u64) -> impl Iterator<Item = (u64, Time)> {
+        self.snapshots.after(point)
+    }
+
     /// Handles an event, and adds what is to be done to `out`.
     pub fn handle(&mut self, now: Time, event: Event<B>, out: &mut Vec<Effect>) {
         match event {

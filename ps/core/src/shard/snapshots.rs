@@ -53,6 +53,15 @@ impl Snapshots {
         self.kept.len()
     }
 
+    /// The retained points after `point`, newest first, with the time at which each was reached.
+    pub(crate) fn after(&self, point: u64) -> impl Iterator<Item = (u64, Time)> {
+        self.kept
+            .iter()
+            .rev()
+            .map(|(point, snapshot)| (*point, snapshot.made))
+            .take_while(move |(p, _)| *p > point)
+    }
+
     /// Whether the next point has been reached.
     pub(crate) fn is_due(&self, position: u64) -> bool {
         !self.ended && position / self.every >= self.next

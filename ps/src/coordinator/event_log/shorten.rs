@@ -25,8 +25,8 @@ pub(super) fn most(kept: u64) -> u64 {
     kept.saturating_add(kept / 2)
 }
 
-/// Whether a line tells what became of a push, or how long pushes took.
-pub(super) fn is_about_push(line: &[u8]) -> bool {
+/// Whether a line of the event log tells what became of a push, or how long pushes took.
+pub fn is_about_push(line: &[u8]) -> bool {
     let event = line.iter().position(|&byte| byte == b',').map_or(line, |at| &line[at..]);
     ["applied", "late", "void", "times"].iter().any(|name| {
         event.strip_prefix(b",\"event\":\"").is_some_and(|rest| rest.starts_with(name.as_bytes()))

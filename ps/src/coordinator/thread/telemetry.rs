@@ -4,13 +4,15 @@
 
 use std::time::Instant;
 
+use windlass_common::ids::ShardId;
 use windlass_common::records::{CurvePoint, Event};
-use windlass_common::wire::{Body, Profile};
+use windlass_common::wire::{Body, Meter, Profile};
 use windlass_ps_core::SessionId;
 use windlass_transport::Role;
 
 use super::{Session, Thread};
 use crate::clock;
+use crate::coordinator::evaluation_points::Arrival;
 use crate::coordinator::profiles::LastStatus;
 
 impl Thread {
@@ -57,6 +59,15 @@ impl Thread {
         let last = LastStatus { status: self.core.status(), profiles: self.profiles.all() };
         if let Err(error) = self.directory.write_status(&last) {
             tracing::warn!(%error, "could not save the final status");
+        }
+    }
+
+    /// Logs what the run had cost at an evaluation point, once this is the last shard to reach it.
+    pub(super) fn log_evaluation_point(&mut self, shard: ShardId, point: u64, at_us: u64, meter: Meter) {
+        let (server, examples_wasted) = (self.core.primary(shard), self.tally.wasted());
+        let arrival = Arrival { point, shard, server, at_us, meter, examples_wasted };
+        if let Some(line) = self.evaluation_points.add(arrival, self.plan.cluster.shards()) {
+            self.log.write(&line);
         }
     }
 

@@ -67,7 +67,12 @@ impl Run {
 
     fn join(&mut self, worker: u32) {
         let session = SessionId(worker.into());
-        self.tell(Event::WorkerJoined { session, worker: WorkerId(worker), process: 1000 + worker });
+        self.tell(Event::WorkerJoined {
+            session,
+            worker: WorkerId(worker),
+            process: 1000 + worker,
+            is_loading: false,
+        });
     }
 
     fn tell(&mut self, event: Event) {

@@ -169,7 +169,7 @@ fn a_server_that_was_not_told_of_its_seat_still_has_the_copy_that_it_was_chosen_
 fn who_joins_before_the_copies_do_has_a_life_that_none_of_them_knows() {
     let mut run = Joining::new();
     let session = SessionId(1);
-    run.tell(Event::WorkerJoined { session, worker: WorkerId(0), process: 1 });
+    run.tell(Event::WorkerJoined { session, worker: WorkerId(0), process: 1, is_loading: false });
     for server in 0..SERVERS {
         run.server(100 + u64::from(server), server, all(server));
     }
@@ -183,7 +183,12 @@ fn who_joins_before_the_copies_do_has_a_life_that_none_of_them_knows() {
         _ => false,
     };
     assert_eq!(run.effects.iter().filter(|e| is_told(e)).count(), SERVERS as usize);
-    run.tell(Event::WorkerJoined { session: SessionId(2), worker: WorkerId(1), process: 1 });
+    run.tell(Event::WorkerJoined {
+        session: SessionId(2),
+        worker: WorkerId(1),
+        process: 1,
+        is_loading: false,
+    });
     assert_eq!(run.coordinator.incarnation(WorkerId(1)), Incarnation(5));
 }
 
@@ -210,7 +215,12 @@ fn who_went_with_a_server_is_settled_where_workers_come_and_go() {
     let mut elastic = plan();
     elastic.cluster.membership = Membership::Elastic { workers_max: 2 };
     let mut run = Joining::of(elastic);
-    run.tell(Event::WorkerJoined { session: SessionId(1), worker: WorkerId(0), process: 1 });
+    run.tell(Event::WorkerJoined {
+        session: SessionId(1),
+        worker: WorkerId(0),
+        process: 1,
+        is_loading: false,
+    });
     for server in 0..SERVERS {
         run.server(100 + u64::from(server), server, all(server));
     }

@@ -1,0 +1,69 @@
+//! Decides when training starts: once enough workers have joined, and those present have loaded their data.
+
+use windlass_common::ids::WorkerId;
+use windlass_common::wire::{Order, Phase, WorkerState};
+
+use super::{Coordinator, Effect};
+use crate::{SessionId, Time};
+
+impl Coordinator {
+    /// The connected workers that are still loading their data.
+    pub(super) fn loading(&self) -> impl Iterator<Item = WorkerId> {
+        self.workers.iter().filter(|(_, w)| w.is_active() && w.is_loading).map(|(&id, _)| id)
+    }
+
+    pub(super) fn worker_loaded(&mut self, now: Time, session: SessionId, out: &mut Vec<Effect>) {
+        let Some(id) = self.worker_at(session) else { return };
+        self.workers.entry(id).and_modify(|worker| worker.is_loading = false);
+        if self.phase == Phase::Gathering {
+            self.start_if_ready(now, out);
+        }
+    }
+
+    /// Starts training if it can start. A worker that is lost while the others load does not delay the start: it is
+    /// treated like one that is lost during training.
+    pub(super) fn start_if_ready(&mut self, now: Time, out: &mut Vec<Effect>) {
+        let needed = if self.loading_since.is_some() { 1 } else { self.workers_to_begin() };
+        if self.workers.values().filter(|w| w.is_ready()).count() < needed {
+            return;
+        }
+        if self.loading().next().is_some() {
+            self.loading_since.get_or_insert(now);
+            return;
+        }
+        self.loading_since = None;
+        self.phase = Phase::Training;
+        self.closing.begin(&self.ready());
+        out.push(Effect::Started);
+        let moved = self.deal_hosts();
+        if !moved.is_empty() {
+            self.admit(&moved, out);
+            self.tell_hosts(&moved, None, out);
+        }
+        self.to_all_shards(&Order::Start, out);
+        self.open_round(now, out);
+        // In a run that goes on again, they may have said so before.
+        self.conclude_if_all_done(out);
+    }
+
+    /// Loading can take much longer than joining, so it is limited by the stall timeout.
+    pub(super) fn await_loading(&mut self, now: Time, out: &mut Vec<Effect>) {
+        self.start_if_ready(now, out);
+        let Some(since) = self.loading_since else { return };
+        let timeout = self.plan.cluster.stall_deadline_s;
+        let first = self.loading().next();
+        match first {
+            Some(id) if now >= since.plus_seconds(timeout) => {
+                let reason =
+                    format!("{id} did not load its data within {timeout} s; hint: raise `--stall-timeout`");
+                self.fail(reason, out);
+            }
+            Some(_) => {}
+            None if self.workers.values().any(|worker| worker.state == WorkerState::Dead) => {
+                self.give_up_the_lost(now, self.plan.cluster.rejoin_deadline_s, out);
+            }
+            // All workers have left, so the run waits for them to join again.
+            None => (self.loading_since, self.began) = (None, now),
+        }
+    }
+}
