@@ -7,6 +7,7 @@
 #   scripts/cluster.sh runs/sync
 #   scripts/cluster.sh runs/async --mode async --servers 2 --workers 4
 #   scripts/cluster.sh runs/fedavg --mode fedavg --clients 100 --rounds 20
+#   windlass report runs/sync runs/async runs/fedavg --out runs/report
 #
 # It uses the programs on PATH, or builds them if they are not installed. Unlike `windlass train`, it does not restart
 # processes: if one fails, it stops the others and exits with that process's code.
@@ -60,7 +61,11 @@ until coordinator="$(sed -n 's/^listening on //p' "$private/output")" && [ -n "$
     sleep 0.1
 done
 
-# 4. The other servers and the workers need only that address, and may start in any order.
+# 4. Servers do not evaluate the model. This optional observer does, and records the curve for `windlass report`.
+windlass watch --identity "$private/observer.pem" --coordinator "$coordinator" --record "$run" --quiet >/dev/null &
+observer=$!
+
+# 5. The other servers and the workers need only the coordinator's address, and may start in any order.
 for ((rank = 1; rank < servers; rank++)); do
     windlass-ps --identity "$private/server-$rank.pem" --listen 127.0.0.1:0 --coordinator "$coordinator" >/dev/null &
     running="$running $!"
@@ -71,7 +76,7 @@ for ((rank = 0; rank < workers; rank++)); do
 done
 echo "Monitor the run with: windlass top $coordinator --identity $private/observer.pem" >&2
 
-# 5. Every process exits with code 0 when the run is complete. `wait` on a failed one ends this script.
+# 6. Every process exits with code 0 when the run is complete. `wait` on a failed one ends this script.
 while [ -n "$running" ]; do
     sleep 0.2
     alive=""
@@ -80,4 +85,5 @@ while [ -n "$running" ]; do
     done
     running="$alive"
 done
+wait "$observer" || echo "warning: the evaluations during training were not recorded" >&2
 windlass eval "$run"

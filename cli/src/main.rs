@@ -1,7 +1,7 @@
 //! The `windlass` command, which launches, monitors and compares training runs.
 //!
-//! The modules are layers, each of which imports only later ones: `commands`, `dashboard`, `launcher`, `config`,
-//! `args`, `ui`, `evaluation`, `run_dir`, `error`.
+//! The modules are layers, each of which imports only later ones: `commands`, `dashboard`, `launcher`,
+//! `reporting`, `config`, `args`, `ui`, `evaluation`, `run_dir`, `error`.
 
 mod args;
 mod commands;
@@ -10,6 +10,7 @@ mod dashboard;
 mod error;
 mod evaluation;
 mod launcher;
+mod reporting;
 mod run_dir;
 #[cfg(test)]
 mod testing;

@@ -90,9 +90,10 @@ def train_clients(
     run = connection.join(variables, values, evaluates=evaluate is not None, **options)
     step = run.pull(values)
     if connection.mode != "fedavg":
+        updates = connection.client_updates or rounds * clients
         for round_ in range(rounds):
             for client in run.assigned():
-                if step is not None:
+                if step is not None and round_ * clients + client < updates:
                     delta, examples, loss = train(client, round_)
                     step = run.push_pull([delta], examples, loss, values, client)
         step = None

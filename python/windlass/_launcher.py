@@ -50,6 +50,8 @@ class Launcher:
         self.syncs_in_background: bool = hello["in_flight"] > 1
         # The run directory, where a worker saves the state that it needs after a restart.
         self.directory = Path(hello["directory"])
+        # In fedbuff and fedasync, `windlass compare` limits the updates of all clients to those of fedavg.
+        self.client_updates: int | None = hello["client_updates"]
         self._has_joined = False
 
     @property

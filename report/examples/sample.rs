@@ -1,12 +1,13 @@
 //! Writes a report on made-up results: `cargo run -p windlass-report --example sample -- report.html`.
 //!
-//! The kind of report follows from the file's ending: html, json, csv or txt.
+//! The kind of report follows from the file's ending: html, json, csv or txt. A file name that starts with
+//! `sweep` gets a sweep over workers.
 
 use std::process::ExitCode;
 
 use windlass_report::{
     Baseline, ClientContribution, Comparison, Cost, ModeResult, Outcome, Point, RateChoice, RunResult,
-    crossing,
+    Setting, SettingKind, Sweep, crossing,
 };
 
 #[path = "sample/comparison.rs"]
@@ -22,7 +23,10 @@ fn main() -> ExitCode {
     let number = |at: usize, otherwise: u64| {
         std::env::args().nth(at).and_then(|text| text.parse().ok()).unwrap_or(otherwise)
     };
-    let mut comparison = comparison::comparison(number(2, 8) as usize, number(3, 3));
+    let mut comparison = match path.rsplit('/').next().is_some_and(|name| name.starts_with("sweep")) {
+        true => comparison::sweep(&[1, 2, 4, 8], number(3, 3)),
+        false => comparison::comparison(number(2, 8) as usize, number(3, 3)),
+    };
     if let Some(run) = comparison.modes.get_mut(4).and_then(|mode| mode.runs.get_mut(1)) {
         diverge(run);
     }

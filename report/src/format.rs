@@ -96,8 +96,22 @@ pub fn counted(number: impl Into<u64>, thing: &str) -> String {
     format!("{} {thing}{plural}", grouped(number))
 }
 
+/// Joins items as in `a, b and c`. A long list is cut short.
+pub fn listed(items: &[impl AsRef<str>]) -> String {
+    const SHOWN_MAX: usize = 6;
+    let mut items: Vec<String> = items.iter().map(|item| item.as_ref().to_owned()).collect();
+    if items.len() > SHOWN_MAX {
+        let others = items.split_off(SHOWN_MAX - 1).len();
+        items.push(format!("{others} others"));
+    }
+    match items.split_last() {
+        Some((last, others)) if !others.is_empty() => format!("{} and {last}", others.join(", ")),
+        _ => items.concat(),
+    }
+}
+
 /// A rate or another number as short as it goes, to five digits.
-pub(crate) fn short(number: f64) -> String {
+pub fn short(number: f64) -> String {
     if !number.is_finite() {
         return "–".to_owned();
     }

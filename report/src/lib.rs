@@ -2,25 +2,31 @@
 //!
 //! Nothing here does IO: a [`Comparison`] goes in, and every function gives a `String` back.
 
+mod caveats;
+mod conclusion;
 mod data;
 pub mod format;
 mod html;
 pub mod live;
 mod series;
+mod settings;
 mod sheets;
 mod statistics;
+mod sweep;
 mod table;
 mod tables;
 mod terminal;
 mod words;
 
+pub use caveats::{BUDGET_TOLERANCE, caveats};
 pub use data::{
-    Baseline, ClientContribution, Comparison, Cost, ModeResult, Outcome, Point, RateChoice, RunResult,
+    Baseline, ClientContribution, Comparison, Cost, EvaluationSet, ModeResult, Outcome, Point, RateChoice,
+    RunResult, Setting, SettingKind, Sweep, Tuning,
 };
 pub use format::grouped;
 pub use html::html;
-pub use sheets::{clients_csv, csv, csv_row, curves_csv};
-pub use statistics::{Mean, crossing, interval, mean, t_quantile};
+pub use sheets::{clients_csv, csv, csv_row, curves_csv, sweep_csv};
+pub use statistics::{Crossing, Mean, crossing, interval, mean, t_quantile};
 pub use terminal::terminal;
 
 /// The comparison as JSON, which reads back into a [`Comparison`].
@@ -42,7 +48,7 @@ mod tests {
     fn json_reads_back_also_after_divergence() {
         let mut comparison = sample::comparison(3, 2);
         let same: Comparison = serde_json::from_str(&json(&comparison)).unwrap();
-        assert!(same == comparison, "a comparison does not read back");
+        assert!(json(&same) == json(&comparison), "a comparison does not read back");
         comparison.modes[0].runs[0].curve[1].loss = f64::NAN;
         comparison.modes[0].runs[0].best_accuracy = f64::INFINITY;
         let same: Comparison = serde_json::from_str(&json(&comparison)).unwrap();
@@ -57,17 +63,17 @@ mod tests {
     }
 
     #[test]
-    fn warnings_come_before_the_findings_and_are_stored_in_json() {
+    fn warnings_come_before_the_tables_and_are_stored_in_json() {
         let mut comparison = sample::comparison(2, 2);
         let mut stored = serde_json::to_value(&comparison).unwrap();
         stored.as_object_mut().unwrap().remove("warnings");
         assert!(serde_json::from_value::<Comparison>(stored).unwrap().warnings.is_empty());
-        assert!(rendered(&comparison).iter().all(|text| !text.to_lowercase().contains("warning")));
+        assert!(rendered(&comparison).iter().all(|text| !text.contains("arning:")));
 
         let warning = "12 steps took longer than --step-time";
         comparison.warnings.push(warning.into());
         for text in rendered(&comparison) {
-            assert!(text.find(warning).unwrap() < text.find("sync:backup=1").unwrap(), "{text}");
+            assert!(text.find(warning).unwrap() < text.find("Cost to reach").unwrap(), "{text}");
         }
         assert_eq!(serde_json::from_str::<Comparison>(&json(&comparison)).unwrap().warnings, [warning]);
     }
@@ -82,6 +88,7 @@ mod tests {
                 data: String::new(),
                 train_examples: 1,
                 target: None,
+                budget_examples: None,
                 baselines: Vec::new(),
                 ..sample::comparison(8, 2)
             };
@@ -99,8 +106,7 @@ mod tests {
             comparison.modes[0].runs[0].outcome = Outcome::TimedOut { after_s: 5 };
             for text in rendered(&comparison) {
                 assert!(text.contains("best loss"), "{text}");
-                for word in
-                    ["ccuracy", " acc", "erplexity", "NaN", "epoch", "1 training example", "lr", "reached"]
+                for word in ["ccuracy", " acc", "erplexity", "NaN", "epoch", "1 training example", "reached"]
                 {
                     assert!(!text.contains(word), "{word}: {text}");
                 }

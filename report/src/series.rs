@@ -1,10 +1,13 @@
-//! A mode at one rate as it is named, coloured and summed up everywhere in a report.
+//! Names, colors and aggregates the rows of a report.
 
 use std::collections::BTreeMap;
 
-use crate::data::{Comparison, Cost, ModeResult, Outcome, RunResult};
-use crate::format::short;
+use crate::data::{Comparison, Cost, ModeResult, Outcome, RunResult, SettingKind};
+use crate::format::{Unit, measured, short};
 use crate::statistics::{Mean, mean};
+
+/// Stands in for what a run did not record.
+pub(crate) const MISSING: &str = "missing";
 
 /// One row of the comparison.
 #[derive(Debug)]
@@ -13,6 +16,8 @@ pub(crate) struct Series<'a> {
     pub(crate) index: usize,
     /// The place of its name among the different names; the colour follows from it.
     pub(crate) colour: usize,
+    /// The mode, with what tells this row from others of that mode, except the learning rate and the sweep value.
+    pub(crate) name: String,
     /// A name that no other row has.
     pub(crate) label: String,
     pub(crate) mode: &'a ModeResult,
@@ -31,6 +36,11 @@ pub(crate) struct Fate {
 }
 
 impl Fate {
+    /// The updates that were not sent, because their round or the run had ended.
+    pub(crate) fn unfinished(&self) -> u64 {
+        self.asked.saturating_sub(self.aggregated + self.late + self.dropped)
+    }
+
     /// Share of the asked updates that went into the model; none if it was never asked.
     pub(crate) fn served(&self) -> Option<f64> {
         (self.asked > 0).then(|| self.aggregated as f64 / self.asked as f64)
@@ -39,32 +49,93 @@ impl Fate {
 
 /// The rows of a comparison, in its order.
 pub(crate) fn series(comparison: &Comparison) -> Vec<Series<'_>> {
-    let mut names: Vec<&str> = Vec::new();
+    let swept = comparison.sweep.as_ref().map(|sweep| sweep.flag.as_str());
+    let mut modes: Vec<&str> = Vec::new();
     let mut labels: Vec<String> = Vec::new();
     let mut all = Vec::new();
     for (index, mode) in comparison.modes.iter().enumerate() {
-        let colour = names.iter().position(|name| *name == mode.name).unwrap_or_else(|| {
-            names.push(&mode.name);
-            names.len() - 1
+        let colour = modes.iter().position(|name| *name == mode.name).unwrap_or_else(|| {
+            modes.push(&mode.name);
+            modes.len() - 1
         });
-        let is_alone = comparison.modes.iter().filter(|other| other.name == mode.name).count() == 1;
-        let label = match is_alone || mode.rate.is_nan() {
-            true => mode.name.clone(),
-            false => format!("{}, lr {}", mode.name, short(mode.rate)),
+        let is_twin =
+            |other: &&ModeResult| (&other.name, &other.sweep_value) == (&mode.name, &mode.sweep_value);
+        let twins: Vec<&ModeResult> = comparison.modes.iter().filter(is_twin).collect();
+        let has_own_rate =
+            twins.iter().any(|twin| twin.rate.total_cmp(&mode.rate).is_ne()) && !mode.rate.is_nan();
+        let name = match distinction(mode, &twins, has_own_rate) {
+            Some(distinction) => format!("{} ({distinction})", mode.name),
+            None => mode.name.clone(),
         };
+        let mut label = if has_own_rate { format!("{name} (lr {})", short(mode.rate)) } else { name.clone() };
+        if let (Some(flag), Some(value)) = (swept, &mode.sweep_value) {
+            label.push_str(&format!(" at {flag}={value}"));
+        }
         let same = labels.iter().filter(|other| **other == label).count();
         labels.push(label.clone());
         let label = if same == 0 { label } else { format!("{label} ({})", same + 1) };
-        all.push(Series { index, colour, label, mode });
+        all.push(Series { index, colour, name, label, mode });
     }
     all
 }
 
+/// What tells a row from the `twins` with its mode, which include it: one short setting, or else its directory.
+fn distinction(mode: &ModeResult, twins: &[&ModeResult], has_own_rate: bool) -> Option<String> {
+    const VALUE_CHARACTERS_MAX: usize = 20;
+    let settings = twins.iter().flat_map(|twin| &twin.settings);
+    let names =
+        settings.filter(|s| s.kind != SettingKind::Derived && s.name != "lr").map(|s| s.name.as_str());
+    let mut differing: Vec<&str> =
+        names.filter(|name| twins.iter().any(|twin| twin.setting(name) != mode.setting(name))).collect();
+    differing.sort_unstable();
+    differing.dedup();
+    let value = |name| mode.setting(name).unwrap_or("none");
+    let is_short =
+        |name| twins.iter().all(|twin| twin.setting(name).is_none_or(|v| v.len() <= VALUE_CHARACTERS_MAX));
+    match differing[..] {
+        [] if twins.len() == 1 || has_own_rate => None,
+        [name] if is_short(name) => Some(format!("{name}={}", value(name))),
+        _ => mode.runs.first().map(|run| run.directory.clone()).filter(|directory| !directory.is_empty()),
+    }
+}
+
 impl<'a> Series<'a> {
-    /// The rate, with a mark where it was chosen for this mode; empty for a script.
+    /// The learning rate, with a mark if a search chose it; empty for a script.
     pub(crate) fn rate(&self) -> String {
-        let tuned = if self.mode.rate_was_chosen { " (tuned)" } else { "" };
+        let tuned = if self.mode.tuning.is_some() { " (tuned)" } else { "" };
         if self.mode.rate.is_nan() { String::new() } else { format!("{}{tuned}", short(self.mode.rate)) }
+    }
+
+    /// Whether there are runs, and all of them reached the target.
+    pub(crate) fn always_reached(&self) -> bool {
+        !self.runs().is_empty() && self.reached().len() == self.runs().len()
+    }
+
+    /// Whether the cost to the target is only an upper bound in some run.
+    pub(crate) fn has_upper_bound(&self) -> bool {
+        self.runs().iter().any(|run| run.target_is_upper_bound)
+    }
+
+    /// Whether the connections' fixed costs, such as handshakes, are a large part of the traffic to the target, or
+    /// of all traffic if no run reached one.
+    pub(crate) fn has_high_overhead(&self) -> bool {
+        const OVERHEAD_MAX: f64 = 1.25;
+        let ratio = |cost: &Cost| cost.wire_bytes() / cost.payload_bytes();
+        self.at_target(ratio).or(self.at_end(ratio)).is_some_and(|ratio| ratio.value > OVERHEAD_MAX)
+    }
+
+    /// Whether its workers simulate several clients each.
+    pub(crate) fn simulates_clients(&self) -> bool {
+        self.runs().iter().flat_map(|run| &run.curve).any(|point| point.separate_client_bytes.is_some())
+    }
+
+    /// The mean cost to the target as text, marked if it is an upper bound.
+    pub(crate) fn cost_to_target(&self, unit: Unit, field: fn(&Cost) -> f64) -> String {
+        match self.at_target(field) {
+            None if !self.reached().is_empty() => MISSING.to_owned(),
+            mean if self.has_upper_bound() => format!("≤ {}", measured(unit, mean)),
+            mean => measured(unit, mean),
+        }
     }
 
     /// All runs, however they ended.
@@ -82,9 +153,10 @@ impl<'a> Series<'a> {
         self.runs().iter().filter(|run| run.outcome == Outcome::Completed).collect()
     }
 
-    /// A mean over the runs that reached the target.
+    /// A mean over the runs that reached the target, if all of them recorded the cost.
     pub(crate) fn at_target(&self, field: fn(&Cost) -> f64) -> Option<Mean> {
-        mean(&self.reached().into_iter().map(field).collect::<Vec<_>>())
+        let costs: Vec<f64> = self.reached().into_iter().map(field).collect();
+        mean(&costs).filter(|mean| mean.runs == costs.len())
     }
 
     /// A mean over the ends of the runs that completed.
@@ -130,6 +202,13 @@ impl<'a> Series<'a> {
             fate
         };
         fates.into_values().map(finish).collect()
+    }
+
+    /// The most clients, in any one run, whose data never reached the model.
+    pub(crate) fn never_aggregated(&self) -> usize {
+        let of =
+            |run: &RunResult| run.client_contributions.iter().filter(|client| client.aggregated == 0).count();
+        self.runs().iter().map(of).max().unwrap_or(0)
     }
 
     /// The tenth of the asked clients whose updates were lost most, and the others; nobody where nothing was
@@ -185,9 +264,23 @@ mod tests {
         comparison.modes.push(comparison.modes[3].clone());
         let all = series(&comparison);
         let labels: Vec<&str> = all.iter().map(|one| one.label.as_str()).collect();
-        assert_eq!(labels[0], "sync, lr 0.1");
-        assert_eq!(labels[3..], ["sync, lr 0.05", "sync, lr 0.05 (2)"]);
+        assert_eq!(labels[0], "sync (lr 0.1)");
+        assert_eq!(labels[3..], ["sync (lr 0.05)", "sync (lr 0.05) (2)"]);
         assert_eq!(all.iter().map(|one| one.colour).collect::<Vec<_>>(), [0, 1, 2, 0, 0]);
+    }
+
+    #[test]
+    fn rows_of_one_mode_are_named_by_what_differs() {
+        let mut comparison = sample::comparison(1, 1);
+        comparison.modes.push(comparison.modes[0].clone());
+        for (mode, directory) in comparison.modes.iter_mut().zip(["here", "there"]) {
+            mode.runs[0].directory = directory.into();
+        }
+        let labels =
+            |comparison: &Comparison| Vec::from_iter(series(comparison).into_iter().map(|one| one.label));
+        assert_eq!(labels(&comparison), ["sync (here)", "sync (there)"]);
+        sample::set(&mut comparison.modes[1], "workers", "8", SettingKind::Cluster);
+        assert_eq!(labels(&comparison), ["sync (workers=4)", "sync (workers=8)"]);
     }
 
     #[test]

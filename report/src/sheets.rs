@@ -2,7 +2,9 @@
 
 use csv::{QuoteStyle, WriterBuilder};
 
-use crate::data::{Comparison, Cost, ModeResult, Outcome, RunResult};
+use crate::data::{Comparison, Cost, Outcome, RunResult};
+use crate::series::{Series, series};
+use crate::sweep::{lines, throughput};
 
 const COSTS: [&str; 9] = [
     "seconds",
@@ -26,8 +28,30 @@ pub fn csv(comparison: &Comparison) -> String {
     let last =
         ["best_accuracy", "staleness_mean", "staleness_p95", "idle_share", "pushes_late", "examples_late"];
     head.extend(last.map(String::from));
+    head.extend(
+        [
+            "label",
+            "sweep_value",
+            "directory",
+            "workers",
+            "batch_size",
+            "effective_batch_size",
+            "target_is_upper_bound",
+            "target_separate_client_bytes",
+            "end_separate_client_bytes",
+            "end_loss",
+            "examples_applied",
+            "examples_per_s",
+            "rounds",
+            "rounds_abandoned",
+            "absent_workers",
+            "learned_nothing",
+        ]
+        .map(String::from),
+    );
     let mut text = csv_row(&head);
-    for (mode, run) in runs(comparison) {
+    for (one, run) in runs(&series(comparison)) {
+        let mode = one.mode;
         let (outcome, reason) = match &run.outcome {
             Outcome::Completed => ("completed", String::new()),
             Outcome::Diverged { reason } => ("diverged", reason.clone()),
@@ -47,6 +71,19 @@ pub fn csv(comparison: &Comparison) -> String {
         cells.extend([run.best_accuracy, run.staleness_mean, run.staleness_p95].map(number));
         cells.push(run.idle_share.iter().map(|share| number(*share)).collect::<Vec<_>>().join(";"));
         cells.extend([run.pushes_late, run.examples_late].map(|count| count.to_string()));
+        cells.extend(identity(one));
+        cells.extend([run.directory.clone(), mode.workers.to_string()]);
+        cells.extend([mode.batch_size, mode.effective_batch_size].map(optional));
+        cells.push(optional(run.at_target.as_ref().map(|_| run.target_is_upper_bound)));
+        let of = |cost: &Option<Cost>, field: fn(&Cost) -> f64| number(cost.as_ref().map_or(f64::NAN, field));
+        cells.extend([&run.at_target, &run.at_end].map(|cost| of(cost, |cost| cost.separate_client_bytes)));
+        cells.extend([
+            of(&run.at_end, |cost| cost.loss),
+            run.examples_applied.to_string(),
+            number(run.examples_per_s),
+        ]);
+        cells.extend([run.rounds, run.rounds_abandoned].map(|count| count.to_string()));
+        cells.extend([optional(run.absent_workers.as_ref().map(Vec::len)), run.learned_nothing.to_string()]);
         text.push_str(&csv_row(&cells));
     }
     text
@@ -56,13 +93,16 @@ pub fn csv(comparison: &Comparison) -> String {
 pub fn curves_csv(comparison: &Comparison) -> String {
     let mut head = ["mode", "rate", "seed"].map(String::from).to_vec();
     head.extend(COSTS.map(String::from));
-    head.push("loss".to_owned());
+    head.extend(["loss", "label", "sweep_value", "separate_client_bytes"].map(String::from));
     let mut text = csv_row(&head);
-    for (mode, run) in runs(comparison) {
+    for (one, run) in runs(&series(comparison)) {
+        let mode = one.mode;
         for point in &run.curve {
             let mut cells = vec![mode.name.clone(), number(mode.rate), run.seed.to_string()];
             cells.extend(costs(Some(&Cost::from(point))));
             cells.push(number(point.loss));
+            cells.extend(identity(one));
+            cells.push(optional(point.separate_client_bytes));
             text.push_str(&csv_row(&cells));
         }
     }
@@ -71,23 +111,86 @@ pub fn curves_csv(comparison: &Comparison) -> String {
 
 /// One row for each client of each federated run.
 pub fn clients_csv(comparison: &Comparison) -> String {
-    let head =
-        ["mode", "rate", "seed", "client", "asked", "aggregated", "late", "dropped", "examples", "accuracy"];
+    let head = [
+        "mode",
+        "rate",
+        "seed",
+        "client",
+        "asked",
+        "aggregated",
+        "late",
+        "dropped",
+        "examples",
+        "accuracy",
+        "label",
+        "sweep_value",
+    ];
     let mut text = csv_row(&head);
-    for (mode, run) in runs(comparison) {
+    for (one, run) in runs(&series(comparison)) {
+        let mode = one.mode;
         for part in &run.client_contributions {
             let mut cells = vec![mode.name.clone(), number(mode.rate), run.seed.to_string()];
             let counts = [part.client, part.asked, part.aggregated, part.late, part.dropped, part.examples];
             cells.extend(counts.map(|count| count.to_string()));
             cells.push(part.accuracy.map_or(String::new(), number));
+            cells.extend(identity(one));
             text.push_str(&csv_row(&cells));
         }
     }
     text
 }
 
-fn runs(comparison: &Comparison) -> impl Iterator<Item = (&ModeResult, &RunResult)> {
-    comparison.modes.iter().flat_map(|mode| mode.runs.iter().map(move |run| (mode, run)))
+/// One row for each mode and value of a sweep, with means over the seeds; `None` without a sweep.
+pub fn sweep_csv(comparison: &Comparison) -> Option<String> {
+    let (sweep, all) = (comparison.sweep.as_ref()?, series(comparison));
+    let mut text = csv_row(&[
+        "mode",
+        "label",
+        "sweep_value",
+        "examples_per_s",
+        "speedup",
+        "efficiency",
+        "target_seconds",
+        "target_is_upper_bound",
+        "end_accuracy",
+        "end_loss",
+        "staleness_mean",
+    ]);
+    for line in lines(sweep, &all) {
+        for one in line.rows.iter().flatten() {
+            let scaling = line.scaling(one).filter(|_| sweep.is_over_workers());
+            let time = one.at_target(|cost| cost.seconds).filter(|_| one.always_reached());
+            let ends = [
+                one.at_end(|c| c.accuracy),
+                one.at_end(|c| c.loss),
+                one.over_completed(|run| run.staleness_mean),
+            ];
+            let mut cells = vec![one.mode.name.clone()];
+            cells.extend(identity(one));
+            cells.push(optional(throughput(one).map(|mean| mean.value)));
+            cells.extend(
+                [scaling.map(|s| s.speedup), scaling.map(|s| s.efficiency), time.map(|t| t.value)]
+                    .map(optional),
+            );
+            cells.push(optional(time.map(|_| one.has_upper_bound())));
+            cells.extend(ends.map(|mean| optional(mean.map(|mean| mean.value))));
+            text.push_str(&csv_row(&cells));
+        }
+    }
+    Some(text)
+}
+
+fn runs<'a>(all: &'a [Series<'a>]) -> impl Iterator<Item = (&'a Series<'a>, &'a RunResult)> {
+    all.iter().flat_map(|one| one.runs().iter().map(move |run| (one, run)))
+}
+
+/// The cells `label` and `sweep_value`.
+fn identity(one: &Series) -> [String; 2] {
+    [one.label.clone(), one.mode.sweep_value.clone().unwrap_or_default()]
+}
+
+fn optional(value: Option<impl ToString>) -> String {
+    value.map(|value| value.to_string()).unwrap_or_default()
 }
 
 fn costs(cost: Option<&Cost>) -> Vec<String> {
@@ -140,14 +243,21 @@ mod tests {
     fn there_is_a_row_for_every_run_and_point_and_all_are_as_wide_as_the_head() {
         let mut comparison = sample::comparison(8, 3);
         comparison.modes[0].runs[0].at_target = None;
-        let points: usize = runs(&comparison).map(|(_, run)| run.curve.len()).sum();
-        let clients: usize = runs(&comparison).map(|(_, run)| run.client_contributions.len()).sum();
+        let all = series(&comparison);
+        let points: usize = runs(&all).map(|(_, run)| run.curve.len()).sum();
+        let clients: usize = runs(&all).map(|(_, run)| run.client_contributions.len()).sum();
         let sheets = [csv(&comparison), curves_csv(&comparison), clients_csv(&comparison)];
         for (sheet, rows) in sheets.iter().zip([24, points, clients]) {
             assert_eq!(sheet.lines().count(), rows + 1);
-            let width = sheet.lines().next().unwrap().split(',').count();
-            assert!(sheet.lines().all(|line| line.split(',').count() == width), "{sheet}");
+            // The reader rejects a record whose width differs from the header's.
+            assert!(
+                csv::Reader::from_reader(sheet.as_bytes()).records().all(|record| record.is_ok()),
+                "{sheet}"
+            );
         }
+        let sweep = sweep_csv(&sample::sweep(&[1, 4], 1)).unwrap();
+        assert_eq!(csv::Reader::from_reader(sweep.as_bytes()).records().flatten().count(), 4);
+        assert!(sweep.contains("async,async at workers=4,4,4000,4,1,"), "{sweep}");
     }
 
     #[test]

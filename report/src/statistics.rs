@@ -57,27 +57,37 @@ pub fn t_quantile(degrees_of_freedom: usize) -> f64 {
     }
 }
 
+/// Where a curve reaches a target.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Crossing {
+    /// What it took.
+    pub cost: Cost,
+    /// Whether the target may have been reached much earlier.
+    pub is_upper_bound: bool,
+}
+
 /// What it took to reach the target, by the rule of McMahan et al. (2017): the curve is made monotone by
 /// taking the best accuracy so far, and the crossing is interpolated between the two evaluations around it.
 ///
-/// Evaluations without a finite accuracy are passed over. A curve that begins at or above the target crosses
-/// at its first point. None if the target is never reached.
-pub fn crossing(curve: &[Point], target: f64) -> Option<Cost> {
+/// Accuracy rises too steeply at first to interpolate from the untrained model. If the first evaluation of a trained
+/// model is past the target, its cost is returned as an upper bound. Evaluations without a finite accuracy are
+/// skipped. None if the target is never reached.
+pub fn crossing(curve: &[Point], target: f64) -> Option<Crossing> {
     let mut before: Option<(&Point, f64)> = None;
     for point in curve.iter().filter(|point| point.accuracy.is_finite()) {
-        let Some((previous, best)) = before else {
-            if point.accuracy >= target {
-                return Some(Cost::from(point));
-            }
-            before = Some((point, point.accuracy));
+        if point.accuracy < target {
+            before = Some((point, before.map_or(point.accuracy, |(_, best)| best.max(point.accuracy))));
             continue;
-        };
-        if point.accuracy >= target {
-            // Below the target before and not below it now, so the divisor is positive.
-            let share = (target - best) / (point.accuracy - best);
-            return Some(between(&Cost::from(previous), &Cost::from(point), share, target));
         }
-        before = Some((point, best.max(point.accuracy)));
+        return Some(match before.filter(|(previous, _)| previous.steps > 0) {
+            None => Crossing { cost: Cost::from(point), is_upper_bound: point.steps > 0 },
+            Some((previous, best)) => {
+                // Below the target before and not below it now, so the divisor is positive.
+                let share = (target - best) / (point.accuracy - best);
+                let cost = between(&Cost::from(previous), &Cost::from(point), share, target);
+                Crossing { cost, is_upper_bound: false }
+            }
+        });
     }
     None
 }
@@ -93,6 +103,7 @@ fn between(from: &Cost, to: &Cost, share: f64, accuracy: f64) -> Cost {
         payload_bytes_down: mix(|cost| cost.payload_bytes_down),
         wire_bytes_up: mix(|cost| cost.wire_bytes_up),
         wire_bytes_down: mix(|cost| cost.wire_bytes_down),
+        separate_client_bytes: mix(|cost| cost.separate_client_bytes),
         accuracy,
         loss: mix(|cost| cost.loss),
     }
@@ -149,7 +160,7 @@ mod tests {
         let with = |(i, accuracy): (usize, &f64)| Point {
             seconds: i as f64 * 10.0,
             steps: point(i),
-            wire_bytes_up: point(i) * 1000,
+            wire_bytes_up: Some(point(i) * 1000),
             accuracy: *accuracy,
             ..Point::default()
         };
@@ -158,7 +169,7 @@ mod tests {
 
     #[test]
     fn a_crossing_lies_between_evaluations() {
-        let cost = crossing(&curve(&[0.90, 0.96, 0.98]), 0.97).unwrap();
+        let cost = crossing(&curve(&[0.90, 0.96, 0.98]), 0.97).unwrap().cost;
         for (found, right) in [(cost.steps, 1.5), (cost.seconds, 15.0), (cost.wire_bytes_up, 1500.0)] {
             assert!((found - right).abs() < 1e-9, "{found} is not {right}");
         }
@@ -168,7 +179,7 @@ mod tests {
     #[test]
     fn a_crossing_counts_from_the_best_so_far() {
         // The dip to 0.5 is filled up to 0.96: the crossing is half-way between steps 2 and 3.
-        let cost = crossing(&curve(&[0.90, 0.96, 0.5, 0.98]), 0.97).unwrap();
+        let cost = crossing(&curve(&[0.90, 0.96, 0.5, 0.98]), 0.97).unwrap().cost;
         assert!((cost.steps - 2.5).abs() < 1e-9);
     }
 
@@ -176,10 +187,12 @@ mod tests {
     fn a_crossing_at_the_edges() {
         assert_eq!(crossing(&[], 0.5), None);
         assert_eq!(crossing(&curve(&[0.4]), 0.5), None);
-        assert_eq!(crossing(&curve(&[0.5]), 0.5).unwrap().steps, 0.0);
-        assert_eq!(crossing(&curve(&[0.2, 0.5]), 0.5).unwrap().steps, 1.0);
-        // Half-way between steps 0 and 2.
-        assert_eq!(crossing(&curve(&[0.25, f64::NAN, 0.75]), 0.5).unwrap().steps, 1.0);
+        let found = |curve: &[Point]| crossing(curve, 0.5).map(|at| (at.cost.steps, at.is_upper_bound));
+        assert_eq!(found(&curve(&[0.5])), Some((0.0, false)), "the initial model costs nothing");
+        assert_eq!(found(&curve(&[0.2, 0.9])), Some((1.0, true)), "the untrained model is no bracket");
+        assert_eq!(found(&curve(&[0.2, 0.9])[1..]), Some((1.0, true)));
+        // Half-way between steps 1 and 3.
+        assert_eq!(found(&curve(&[0.1, 0.25, f64::NAN, 0.75])), Some((2.0, false)));
         assert_eq!(crossing(&curve(&[f64::NAN]), 0.4), None);
     }
 

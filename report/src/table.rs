@@ -10,19 +10,19 @@ pub(crate) enum Align {
 /// One column.
 #[derive(Debug)]
 pub(crate) struct Column {
-    pub(crate) heading: &'static str,
+    pub(crate) heading: String,
     pub(crate) align: Align,
     /// Where the table is too wide, the columns with the highest number go first; 0 always stays.
     pub(crate) rank: u8,
 }
 
 impl Column {
-    pub(crate) fn left(heading: &'static str, rank: u8) -> Self {
-        Self { heading, align: Align::Left, rank }
+    pub(crate) fn left(heading: &str, rank: u8) -> Self {
+        Self { heading: heading.to_owned(), align: Align::Left, rank }
     }
 
-    pub(crate) fn right(heading: &'static str, rank: u8) -> Self {
-        Self { heading, align: Align::Right, rank }
+    pub(crate) fn right(heading: &str, rank: u8) -> Self {
+        Self { heading: heading.to_owned(), align: Align::Right, rank }
     }
 }
 
@@ -63,10 +63,10 @@ impl Table {
         let mut left_out = Vec::new();
         while self.natural(&shown) > width {
             let Some(place) = self.least(&shown) else { break };
-            left_out.push(self.columns[shown.remove(place)].heading);
+            left_out.push(self.columns[shown.remove(place)].heading.as_str());
         }
         let widths = self.fitted(&shown, width);
-        let headings: Vec<&str> = shown.iter().map(|at| self.columns[*at].heading).collect();
+        let headings: Vec<&str> = shown.iter().map(|at| self.columns[*at].heading.as_str()).collect();
         let mut text = format!("{}\n\n", self.title);
         text.push_str(&self.lines(&shown, &widths, &headings));
         let rules: Vec<String> = widths.iter().map(|width| "─".repeat(*width)).collect();

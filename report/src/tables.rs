@@ -1,20 +1,24 @@
-//! The tables of a report: at the target, at the end, what did not complete, baselines, whose data was lost.
+//! Builds the tables of a report.
 
-use crate::data::{Comparison, Measure, Outcome, RunResult};
+use crate::data::{Comparison, Cost, Measure, Outcome, RunResult};
 use crate::format::{Unit, grouped, level, measured, single};
-use crate::series::{Fate, Series, accuracy_of, ending, series};
+use crate::series::{Fate, MISSING, Series, accuracy_of, ending, series};
+use crate::settings::spreads;
 use crate::statistics::mean;
+use crate::sweep::{lines, throughput};
 use crate::table::{Column, Row, Table};
 
 /// All tables that have something to say, in the order in which they are shown.
 pub(crate) fn tables(comparison: &Comparison) -> Vec<Table> {
     let all = series(comparison);
     let all_tables = [
+        scaling(comparison, &all),
         at_target(comparison, &all),
-        at_end(Measure::of(comparison), &all),
+        at_end(comparison, &all),
+        settings(comparison, &all),
         incomplete(comparison, &all),
         baselines(comparison),
-        lost(&all),
+        lost(comparison, &all),
     ];
     all_tables
         .into_iter()
@@ -27,21 +31,73 @@ pub(crate) fn tables(comparison: &Comparison) -> Vec<Table> {
 const INTERVALS: &str = "Results are means over seeds. ± gives the 95% confidence interval (Student's t) and is \
                          omitted for a single run.";
 
+const SEPARATE_CLIENTS: &str = "A worker that simulates several clients shares downloads among them. \"As separate \
+                                clients\" is calculated, not measured: the uploaded payload, plus one whole model for \
+                                each client that trains, without protocol overhead.";
+
+/// The columns that name a row, followed by these.
+fn columns(comparison: &Comparison, others: impl IntoIterator<Item = Column>) -> Vec<Column> {
+    let swept = comparison.sweep.as_ref().map_or("", |sweep| &sweep.flag);
+    ["mode", swept, "lr"].map(|heading| Column::left(heading, 0)).into_iter().chain(others).collect()
+}
+
 fn row(one: &Series, cells: Vec<String>) -> Row {
-    Row { series: Some(one.index), cells: [vec![one.mode.name.clone(), one.rate()], cells].concat() }
+    let names = vec![one.name.clone(), one.mode.sweep_value.clone().unwrap_or_default(), one.rate()];
+    Row { series: Some(one.index), cells: [names, cells].concat() }
+}
+
+fn scaling(comparison: &Comparison, all: &[Series]) -> Option<Table> {
+    let sweep = comparison.sweep.as_ref().filter(|sweep| sweep.is_over_workers())?;
+    let others = ["examples/s", "speedup", "efficiency", "time to target", "processes per core"];
+    let mut rows = Vec::new();
+    for line in lines(sweep, all) {
+        for one in line.rows.iter().flatten() {
+            let (scaling, mode) = (line.scaling(one), one.mode);
+            let per_core = mode.cores.map(|cores| (mode.workers + mode.servers) as f64 / cores as f64);
+            let time = comparison.target.map(|_| one.cost_to_target(Unit::Seconds, |cost| cost.seconds));
+            let cells = vec![
+                measured(Unit::Count, throughput(one)),
+                single(Unit::Plain, scaling.map_or(f64::NAN, |scaling| scaling.speedup)),
+                single(Unit::Share, scaling.map_or(f64::NAN, |scaling| scaling.efficiency)),
+                time.unwrap_or_default(),
+                per_core.map(|per_core| format!("{per_core:.1}")).unwrap_or_default(),
+            ];
+            rows.push(row(one, cells));
+        }
+    }
+    let note = "Speedup is the throughput relative to the same mode with the fewest workers. Efficiency is the \
+                speedup divided by the ratio of workers.";
+    let columns = columns(comparison, others.map(|heading| Column::right(heading, 0)));
+    Some(Table { title: "Scaling with workers", columns, rows, notes: vec![note.to_owned()] })
+}
+
+/// The batch sizes, and every setting that is not the same in all rows.
+fn settings(comparison: &Comparison, all: &[Series]) -> Option<Table> {
+    let shown = spreads(all).into_iter().filter(|spread| !spread.is_shared || spread.name.contains("batch"));
+    let rows = shown.map(|spread| Row {
+        series: None,
+        cells: vec![spread.name.to_owned(), spread.describe(comparison, all)],
+    });
+    let note = "A setting is unused, or off, in the rows that it does not list. The effective batch size is the number \
+                of examples per optimizer step. In federated modes, lr and optimizer are those of the clients.";
+    Some(Table {
+        title: "Batch sizes, and settings that differ",
+        columns: vec![Column::left("setting", 0), Column::left("values", 0)],
+        rows: rows.collect(),
+        notes: vec![note.to_owned()],
+    })
 }
 
 fn at_target(comparison: &Comparison, all: &[Series]) -> Option<Table> {
     let target = comparison.target?;
-    let columns = vec![
-        Column::left("mode", 0),
-        Column::left("lr", 0),
+    let others = [
         Column::left("reached", 0),
         Column::right("time", 0),
         Column::right("steps", 2),
         Column::right("pushes", 5),
         Column::right("examples", 1),
         Column::right("traffic", 0),
+        Column::right("as separate clients", 1),
         Column::right("upload", 6),
         Column::right("download", 6),
         Column::right("payload", 4),
@@ -49,21 +105,26 @@ fn at_target(comparison: &Comparison, all: &[Series]) -> Option<Table> {
     let cells = |one: &Series| {
         vec![
             format!("{} of {}", one.reached().len(), one.runs().len()),
-            measured(Unit::Seconds, one.at_target(|cost| cost.seconds)),
-            measured(Unit::Count, one.at_target(|cost| cost.steps)),
-            measured(Unit::Count, one.at_target(|cost| cost.pushes)),
-            measured(Unit::Count, one.at_target(|cost| cost.gradient_evaluations)),
-            measured(Unit::Bytes, one.at_target(|cost| cost.wire_bytes())),
-            measured(Unit::Bytes, one.at_target(|cost| cost.wire_bytes_up)),
-            measured(Unit::Bytes, one.at_target(|cost| cost.wire_bytes_down)),
-            measured(Unit::Bytes, one.at_target(|cost| cost.payload_bytes())),
+            one.cost_to_target(Unit::Seconds, |cost| cost.seconds),
+            one.cost_to_target(Unit::Count, |cost| cost.steps),
+            one.cost_to_target(Unit::Count, |cost| cost.pushes),
+            one.cost_to_target(Unit::Count, |cost| cost.gradient_evaluations),
+            one.cost_to_target(Unit::Bytes, |cost| cost.wire_bytes()),
+            match one.simulates_clients() {
+                true => one.cost_to_target(Unit::Bytes, |cost| cost.separate_client_bytes),
+                false => String::new(),
+            },
+            one.cost_to_target(Unit::Bytes, |cost| cost.wire_bytes_up),
+            one.cost_to_target(Unit::Bytes, |cost| cost.wire_bytes_down),
+            one.cost_to_target(Unit::Bytes, |cost| cost.payload_bytes()),
         ]
     };
     let mut notes = vec![
         format!(
-            "The target is {} test accuracy. The point at which a run reaches it is interpolated between \
+            "The target is {} {} accuracy. The point at which a run reaches it is interpolated between \
              evaluations, using the best accuracy so far (McMahan et al., 2017).",
-            level(target)
+            level(target),
+            comparison.evaluated_on.word()
         ),
         INTERVALS.to_owned(),
     ];
@@ -74,47 +135,50 @@ fn at_target(comparison: &Comparison, all: &[Series]) -> Option<Table> {
     }
     Some(Table {
         title: "Cost to reach the target",
-        columns,
+        columns: columns(comparison, others),
         rows: all.iter().map(|one| row(one, cells(one))).collect(),
         notes,
     })
 }
 
-fn at_end(measure: Measure, all: &[Series]) -> Option<Table> {
+fn at_end(comparison: &Comparison, all: &[Series]) -> Option<Table> {
+    let measure = Measure::of(comparison);
     let is_loss = measure == Measure::Loss;
-    let columns = vec![
-        Column::left("mode", 0),
-        Column::left("lr", 0),
+    let others = [
         Column::left("completed", 0),
-        Column::right(if is_loss { "loss" } else { "accuracy" }, 0),
-        Column::right(if is_loss { "best loss" } else { "best accuracy" }, 4),
+        Column::right("accuracy", 0),
+        Column::right("loss", 0),
+        Column::right(if is_loss { "best loss" } else { "best accuracy" }, 5),
         Column::right("time", 0),
-        Column::right("examples", 3),
+        Column::right("examples", 2),
+        Column::right("examples/s", 4),
         Column::right("traffic", 1),
-        Column::right("staleness", 1),
-        Column::right("staleness p95", 5),
-        Column::right("idle", 2),
+        Column::right("as separate clients", if comparison.target.is_some() { 4 } else { 2 }),
+        Column::right("staleness", 3),
+        Column::right("staleness p95", 6),
+        Column::right("idle", 3),
     ];
     let idle = |run: &RunResult| mean(&run.idle_share).map_or(f64::NAN, |mean| mean.value);
-    let worth = |one: &Series| match measure {
-        Measure::Accuracy => [
-            measured(Unit::Share, one.at_end(|cost| cost.accuracy)),
-            measured(Unit::Share, one.over_completed(|run| run.best_accuracy)),
-        ],
-        Measure::Loss => [
-            measured(Unit::Loss, one.at_end(|cost| cost.loss)),
-            measured(Unit::Loss, one.over_completed(best_loss)),
-        ],
-    };
     let cells = |one: &Series| {
-        let [first, second] = worth(one);
+        let at_end = |unit, field: fn(&Cost) -> f64| match one.at_end(field) {
+            None if !one.completed().is_empty() => MISSING.to_owned(),
+            mean => measured(unit, mean),
+        };
+        let has_loss = all.iter().any(|one| one.at_end(|cost| cost.loss).is_some());
+        let only_if = |applies: bool, cell: String| if applies { cell } else { String::new() };
         vec![
             format!("{} of {}", one.completed().len(), one.runs().len()),
-            first,
-            second,
-            measured(Unit::Seconds, one.at_end(|cost| cost.seconds)),
-            measured(Unit::Count, one.at_end(|cost| cost.gradient_evaluations)),
-            measured(Unit::Bytes, one.at_end(|cost| cost.wire_bytes())),
+            only_if(!is_loss, at_end(Unit::Share, |cost| cost.accuracy)),
+            only_if(has_loss, at_end(Unit::Loss, |cost| cost.loss)),
+            match measure {
+                Measure::Accuracy => measured(Unit::Share, one.over_completed(|run| run.best_accuracy)),
+                Measure::Loss => measured(Unit::Loss, one.over_completed(best_loss)),
+            },
+            at_end(Unit::Seconds, |cost| cost.seconds),
+            at_end(Unit::Count, |cost| cost.gradient_evaluations),
+            measured(Unit::Count, throughput(one)),
+            at_end(Unit::Bytes, Cost::wire_bytes),
+            only_if(one.simulates_clients(), at_end(Unit::Bytes, |cost| cost.separate_client_bytes)),
             measured(Unit::Plain, one.over_completed(|run| run.staleness_mean)),
             measured(Unit::Plain, one.over_completed(|run| run.staleness_p95)),
             measured(Unit::Share, one.over_completed(idle)),
@@ -125,9 +189,12 @@ fn at_end(measure: Measure, all: &[Series]) -> Option<Table> {
         notes
             .push("Runs that did not complete are excluded from the means and listed separately.".to_owned());
     }
+    if all.iter().any(Series::simulates_clients) {
+        notes.push(SEPARATE_CLIENTS.to_owned());
+    }
     Some(Table {
         title: "Final results",
-        columns,
+        columns: columns(comparison, others),
         rows: all.iter().map(|one| row(one, cells(one))).collect(),
         notes,
     })
@@ -139,9 +206,7 @@ fn best_loss(run: &RunResult) -> f64 {
 
 fn incomplete(comparison: &Comparison, all: &[Series]) -> Option<Table> {
     let is_loss = Measure::of(comparison) == Measure::Loss;
-    let columns = vec![
-        Column::left("mode", 0),
-        Column::left("lr", 0),
+    let others = [
         Column::right("seed", 0),
         Column::left("outcome", 0),
         Column::right(if is_loss { "best loss" } else { "best accuracy" }, 2),
@@ -168,12 +233,16 @@ fn incomplete(comparison: &Comparison, all: &[Series]) -> Option<Table> {
             ));
         }
     }
-    Some(Table { title: "Runs that did not complete", columns, rows, notes: Vec::new() })
+    Some(Table {
+        title: "Runs that did not complete",
+        columns: columns(comparison, others),
+        rows,
+        notes: Vec::new(),
+    })
 }
 
 fn baselines(comparison: &Comparison) -> Option<Table> {
-    let columns =
-        vec![Column::left("baseline", 0), Column::right("test accuracy", 0), Column::left("note", 0)];
+    let columns = vec![Column::left("baseline", 0), Column::right("accuracy", 0), Column::left("note", 0)];
     let rows = comparison.baselines.iter().map(|baseline| Row {
         series: None,
         cells: vec![baseline.name.clone(), single(Unit::Share, baseline.accuracy), baseline.note.clone()],
@@ -181,22 +250,22 @@ fn baselines(comparison: &Comparison) -> Option<Table> {
     Some(Table { title: "Baselines", columns, rows: rows.collect(), notes: Vec::new() })
 }
 
-fn lost(all: &[Series]) -> Option<Table> {
+fn lost(comparison: &Comparison, all: &[Series]) -> Option<Table> {
     let is_federated = all.iter().any(Series::is_federated);
-    let mut columns = vec![
-        Column::left("mode", 0),
-        Column::left("lr", 0),
-        Column::right("late pushes", 1),
-        Column::right("wasted examples", 1),
+    let mut others = vec![
+        Column::right("late pushes", 3),
+        Column::right("wasted examples", 3),
         Column::right("wasted", 0),
     ];
     if is_federated {
-        columns.extend([
+        others.extend([
+            Column::right("abandoned rounds", 0),
             Column::right("requested", 5),
             Column::right("aggregated", 0),
             Column::right("late", 2),
-            Column::right("dropped", 2),
-            Column::right("never aggregated", 3),
+            Column::right("dropped", 0),
+            Column::right("unfinished", 2),
+            Column::right("never aggregated", 1),
             Column::right("worst 10% acc", 0),
             Column::right("others acc", 0),
         ]);
@@ -220,8 +289,9 @@ fn lost(all: &[Series]) -> Option<Table> {
     let mut notes = vec!["Totals over all runs of a mode, including runs that did not complete.".to_owned()];
     if is_federated {
         notes.push(
-            "Aggregated, late and dropped are percentages of the requested updates. Never aggregated counts the \
-             clients that were selected but never contributed to the model."
+            "Aggregated, late, dropped and unfinished are percentages of the requested updates. An unfinished update \
+             was not sent because its round had closed. Without rounds, a client that drops out is replaced at \
+             once. Never aggregated is the largest number of clients that did not contribute to the model in one run."
                 .to_owned(),
         );
     }
@@ -232,28 +302,39 @@ fn lost(all: &[Series]) -> Option<Table> {
                 .to_owned(),
         );
     }
-    Some(Table { title: "Late and dropped updates", columns, rows: rows.collect(), notes })
+    Some(Table {
+        title: "Late and dropped updates",
+        columns: columns(comparison, others),
+        rows: rows.collect(),
+        notes,
+    })
 }
 
 fn clients(one: &Series) -> Vec<String> {
     let fates = one.fates();
     if fates.is_empty() {
-        return vec![String::new(); 7];
+        return vec![String::new(); 9];
     }
     let asked: u64 = fates.iter().map(|fate| fate.asked).sum();
     let share =
         |count: u64| single(Unit::Share, if asked == 0 { f64::NAN } else { count as f64 / asked as f64 });
-    let never = fates.iter().filter(|fate| fate.asked > 0 && fate.aggregated == 0).count();
+    let total = |count: fn(&RunResult) -> u64| one.runs().iter().map(count).sum::<u64>();
+    let abandoned = match total(|run| run.rounds) {
+        0 => String::new(),
+        rounds => format!("{} of {}", grouped(total(|run| run.rounds_abandoned)), grouped(rounds)),
+    };
     let (worst, others) = one.worst_served();
     let accuracy = |fates: &[Fate]| {
         accuracy_of(fates).map_or_else(String::new, |mean| measured(Unit::Share, Some(mean)))
     };
     vec![
+        abandoned,
         grouped(asked),
         share(fates.iter().map(|fate| fate.aggregated).sum()),
         share(fates.iter().map(|fate| fate.late).sum()),
         share(fates.iter().map(|fate| fate.dropped).sum()),
-        format!("{never} of {}", fates.len()),
+        share(fates.iter().map(Fate::unfinished).sum()),
+        format!("{} of {}", one.never_aggregated(), fates.len()),
         accuracy(&worst),
         accuracy(&others),
     ]

@@ -1,20 +1,22 @@
 //! Writes a report for a terminal.
 
+use crate::conclusion::conclusion;
 use crate::data::Comparison;
 use crate::table::folded;
 use crate::tables::tables;
 use crate::words::{facts, findings};
 
-/// The findings, the tables and the facts, on lines of at most `width` characters.
+/// The conclusion, the warnings, the tables and the facts, on lines of at most `width` characters.
 ///
 /// Below about 60 columns even folded cells may stick out.
 pub fn terminal(comparison: &Comparison, width: usize) -> String {
     let mut parts = vec![folded(&comparison.title, width).join("\n") + "\n"];
+    parts.push(conclusion(comparison).iter().map(|sentence| hanging("- ", sentence, width)).collect());
     if !comparison.warnings.is_empty() {
         parts.push(comparison.warnings.iter().map(|warning| hanging("warning: ", warning, width)).collect());
     }
-    parts.push(findings(comparison).iter().map(|finding| hanging("- ", finding, width)).collect());
     parts.extend(tables(comparison).iter().map(|table| table.text(width)));
+    parts.push(findings(comparison).iter().map(|finding| hanging("- ", finding, width)).collect());
     let facts = facts(comparison);
     let longest = facts.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
     parts.push(

@@ -45,6 +45,17 @@ def children(process: subprocess.Popen[bytes], argument: str = "") -> list[int]:
     return [child for child in ids if argument in Path(f"/proc/{child}/cmdline").read_text()]
 
 
+def open_browser(workspace: Workspace, base_url: str | None = None) -> "Page":
+    """Opens a page in the `chromium` on PATH, until the workspace is closed."""
+    # Imported here, so that tests without a browser do not need Playwright.
+    from playwright.sync_api import sync_playwright
+
+    chromium = workspace.enter_context(sync_playwright()).chromium
+    browser = chromium.launch(executable_path=shutil.which("chromium"))
+    workspace.callback(browser.close)
+    return browser.new_page(base_url=base_url, viewport={"width": 1300, "height": 1000})
+
+
 class Dashboard(Workspace):
     """A workspace with a dashboard that serves its `runs` directory."""
 
@@ -68,14 +79,8 @@ class Dashboard(Workspace):
         return process
 
     def open_browser(self) -> "Page":
-        """Opens a page in the `chromium` on PATH."""
-        # Imported here, so that tests without a browser do not need Playwright.
-        from playwright.sync_api import sync_playwright
-
-        chromium = self.enter_context(sync_playwright()).chromium
-        browser = chromium.launch(executable_path=shutil.which("chromium"))
-        self.callback(browser.close)
-        return browser.new_page(base_url=self.url, viewport={"width": 1300, "height": 1000})
+        """Opens a page whose relative URLs are those of the dashboard."""
+        return open_browser(self, self.url)
 
     def get(self, path: str, **headers: str) -> bytes:
         """The body of the dashboard's response to a GET request."""

@@ -23,8 +23,18 @@ const FOLDERS: [(&str, &str); 4] =
     [("ps/src", ""), ("worker/src", "client/"), ("common/transport/src", ""), ("cli/src", "")];
 
 /// The layers of the command line. Each may use only those after it.
-const CLI_LAYERS: [&str; 9] =
-    ["commands", "dashboard", "launcher", "config", "args", "ui", "evaluation", "run_dir", "error"];
+const CLI_LAYERS: [&str; 10] = [
+    "commands",
+    "dashboard",
+    "launcher",
+    "reporting",
+    "config",
+    "args",
+    "ui",
+    "evaluation",
+    "run_dir",
+    "error",
+];
 
 #[test]
 fn no_files_import_each_other_in_a_loop() {

@@ -1,4 +1,4 @@
-//! Declares the flags of the commands that launch a series of runs.
+//! Declares the flags of the commands that launch or report a series of runs.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,7 +17,7 @@ pub(crate) struct CompareFlags {
     /// Modes to compare, such as sync,async,fedavg
     ///
     /// Some modes take a parameter: sync:BACKUP, ssp:STALENESS, softsync:BUFFER, batchsync:BUFFER,
-    /// fedbuff:BUFFER and diloco:STEPS. The default is sync,async,ssp:4,fedavg,fedbuff, without the federated
+    /// fedbuff:BUFFER and, for scripts, diloco:STEPS. The default is sync,async,ssp:4,fedavg,fedbuff, without the federated
     /// modes for a script.
     #[arg(
         long,
@@ -30,15 +30,28 @@ pub(crate) struct CompareFlags {
     /// Report the cost of reaching this test accuracy
     #[arg(long, value_name = "ACCURACY", value_parser = values::accuracy)]
     pub(crate) target: Option<f64>,
-    /// Learning rates that --lr auto tries for each mode
+    /// Sweep one training flag, such as workers=1,2,4,8
     ///
-    /// If the best one is at either end, the grid is extended.
-    #[arg(long, value_name = "LR,...", value_delimiter = ',', default_value = "0.0464,0.1,0.215,0.464",
-          value_parser = values::positive_lr)]
+    /// Every mode runs at each value, and the report plots the results over them. The value `default` omits the
+    /// flag, as in link-rate=10mbit,100mbit,default. A sweep has no baselines.
+    #[arg(long, value_name = "FLAG=A,B,...", value_parser = vary)]
+    pub(crate) vary: Option<Vary>,
+    /// Set a flag for one mode only, such as fedavg:batch-size=10; can be repeated
+    ///
+    /// The model, the data, the budget, the evaluation interval and the seed are the same in all modes.
+    #[arg(long, value_name = "MODE:FLAG=VALUE", value_parser = mode_setting)]
+    pub(crate) set: Vec<ModeSetting>,
+    /// Learning rate of the servers in federated modes [default: by optimizer and mode, as in train]
+    #[arg(long, value_name = "LR", value_parser = values::positive_lr)]
+    pub(crate) server_lr: Option<f64>,
+    /// Learning rates that --lr auto tries [default: 0.464, 1, 2.15 and 4.64 times the default of --lr]
+    ///
+    /// If the best one is at either end, the grid is extended, up to three times.
+    #[arg(long, value_name = "LR,...", value_delimiter = ',', value_parser = values::positive_lr)]
     pub(crate) grid: Vec<f64>,
-    /// Epochs per trial of --lr auto
-    #[arg(long, alias = "grid-passes", value_name = "N", default_value_t = 1.0)]
-    pub(crate) grid_epochs: f64,
+    /// Epochs per trial of --lr auto [default: a quarter of the budget, but at least one epoch of it]
+    #[arg(long, alias = "grid-passes", value_name = "N")]
+    pub(crate) grid_epochs: Option<f64>,
     /// Learning rates to run in addition to the common one, such as sync=0.464,async=0.1
     #[arg(long, alias = "mode-rates", value_name = "MODE=LR,...", value_delimiter = ',', value_parser = mode_lr)]
     pub(crate) mode_lrs: Vec<(ModeSpec, f64)>,
@@ -52,7 +65,7 @@ pub(crate) struct CompareFlags {
     pub(crate) time_limit: Duration,
     /// Skip the baselines
     ///
-    /// The baselines are SGD on the pooled data and clients training alone. For a script, the baseline is a
+    /// The baselines are one worker that trains on the pooled data, and clients that each train alone. For a script, the baseline is a
     /// single worker.
     #[arg(long)]
     pub(crate) no_baselines: bool,
@@ -65,9 +78,80 @@ pub(crate) struct CompareFlags {
     pub(crate) training: TrainingFlags,
 }
 
+/// The value of `--vary`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Vary {
+    pub(crate) flag: String,
+    pub(crate) values: Vec<String>,
+}
+
+/// A value of `--set`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ModeSetting {
+    pub(crate) mode: ModeSpec,
+    pub(crate) flag: String,
+    pub(crate) value: String,
+}
+
+fn vary(text: &str) -> Result<Vary, String> {
+    const VALUES_MAX: usize = 100;
+    let (flag, values) = text.split_once('=').ok_or("expected FLAG=A,B,..., such as `workers=1,2,4`")?;
+    let values: Vec<String> = values.split(',').map(|value| value.trim().to_owned()).collect();
+    if values.len() > VALUES_MAX || values.iter().any(String::is_empty) {
+        return Err(format!("expected 1 to {VALUES_MAX} values, none of them empty"));
+    }
+    match values.iter().enumerate().find(|(index, value)| values[..*index].contains(value)) {
+        Some((_, value)) => Err(format!("{value} is listed twice; hint: repeat runs with `--seeds`")),
+        None => Ok(Vary { flag: flag_name(flag)?, values }),
+    }
+}
+
+fn mode_setting(text: &str) -> Result<ModeSetting, String> {
+    const EXPECTED: &str = "expected MODE:FLAG=VALUE, such as `fedavg:batch-size=10`";
+    let (target, value) = text.split_once('=').ok_or(EXPECTED)?;
+    let (mode, flag) = target.rsplit_once(':').ok_or(EXPECTED)?;
+    Ok(ModeSetting { mode: mode.parse()?, flag: flag_name(flag)?, value: value.to_owned() })
+}
+
+/// The current name of a training flag, which may be given by an alias and with its dashes.
+fn flag_name(text: &str) -> Result<String, String> {
+    let name = text.trim_start_matches("--");
+    let parser = TrainingFlags::augment_args(clap::Command::new("flags"));
+    let is_named = |flag: &&clap::Arg| {
+        flag.get_long() == Some(name) || flag.get_all_aliases().unwrap_or_default().contains(&name)
+    };
+    let found = parser.get_arguments().find(is_named).and_then(clap::Arg::get_long);
+    match found.or((name == "server-lr").then_some(name)) {
+        Some(long) => Ok(long.to_owned()),
+        None => Err(format!("`--{name}` is not a training flag; hint: see `windlass compare --help`")),
+    }
+}
+
 fn mode_lr(text: &str) -> Result<(ModeSpec, f64), String> {
     let (mode, lr) = text.split_once('=').ok_or("expected MODE=LR, such as `sync=0.1`")?;
     Ok((mode.parse()?, values::positive_lr(lr)?))
+}
+
+/// `windlass report`
+#[derive(Clone, Debug, Args)]
+pub(crate) struct ReportFlags {
+    /// Run directories, or directories that contain them
+    ///
+    /// Runs that differ only in their seed are averaged in one row.
+    #[arg(value_name = "RUN", required = true)]
+    pub(crate) runs: Vec<PathBuf>,
+    /// Output directory
+    #[arg(long, value_name = "DIR")]
+    pub(crate) out: PathBuf,
+    /// Report the cost of reaching this test accuracy
+    #[arg(long, value_name = "ACCURACY", value_parser = values::accuracy)]
+    pub(crate) target: Option<f64>,
+    /// Plot the results over a setting in which the runs differ, such as workers
+    #[arg(long, value_name = "SETTING")]
+    pub(crate) vary: Option<String>,
+    /// Local copy of the data, to evaluate final models [default: the path in each run's plan]
+    #[arg(long, value_name = "PATH")]
+    pub(crate) data: Option<PathBuf>,
 }
 
 /// `windlass reproduce`

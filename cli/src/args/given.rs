@@ -37,6 +37,31 @@ impl Given {
         self.0.get(flag)?.first().map(String::as_str)
     }
 
+    /// All values that were typed for the flag.
+    pub(super) fn values(&self, flag: &str) -> &[String] {
+        self.0.get(flag).map_or(&[], Vec::as_slice)
+    }
+
+    /// Sets a flag as if it had been typed with this value alone.
+    pub(crate) fn set(&mut self, flag: &str, value: impl ToString) {
+        self.0.insert(flag.to_owned(), vec![value.to_string()]);
+    }
+
+    /// Sets a flag unless it has a value.
+    pub(crate) fn set_default(&mut self, flag: &str, value: impl ToString) {
+        self.0.entry(flag.to_owned()).or_insert_with(|| vec![value.to_string()]);
+    }
+
+    /// Removes a flag, and returns its first value.
+    pub(crate) fn remove(&mut self, flag: &str) -> Option<String> {
+        self.0.remove(flag)?.into_iter().next()
+    }
+
+    /// The flags that were typed, without their dashes.
+    pub(crate) fn flags(&self) -> impl Iterator<Item = &str> {
+        self.0.keys().map(String::as_str)
+    }
+
     /// A copy with only the flags for which `keep` is true.
     pub(crate) fn filter(&self, keep: impl Fn(&str) -> bool) -> Self {
         Self(self.0.clone().into_iter().filter(|(flag, _)| keep(flag)).collect())

@@ -14,7 +14,7 @@ const SHORT_HELP: [(&str, &str); 6] = [
     ("join", "host coordinator identity model data mode workers servers epochs batch-size lr"),
     (
         "compare",
-        "modes target seeds out model data workers epochs batch-size lr clients partition step-time slow-workers link-rate",
+        "modes target vary seeds out model data workers epochs batch-size lr clients partition step-time",
     ),
     ("flower", "run-config clients fraction mode workers resume run-dir dashboard"),
     ("plan", "out table model data mode workers servers epochs batch-size lr"),
@@ -22,7 +22,7 @@ const SHORT_HELP: [(&str, &str); 6] = [
 ];
 
 /// The examples that end the help of each command.
-const EXAMPLES: [(&str, &str); 14] = [
+const EXAMPLES: [(&str, &str); 15] = [
     (
         "train",
         "windlass train --model cnn --epochs 2
@@ -41,9 +41,14 @@ const EXAMPLES: [(&str, &str); 14] = [
     (
         "compare",
         "windlass compare --modes sync,async,fedavg --epochs 2 --target 0.95
-         windlass compare --modes sync,ssp:8,async --step-time exp:20ms --epochs 0.2
          windlass compare --lr auto --seeds 3 --partition shards:2
+         windlass compare --vary workers=1,2,4,8 --step-time exp:20ms --epochs 0.5
          windlass compare --modes sync,async --workers 4 -- python train.py",
+    ),
+    (
+        "report",
+        "windlass report runs/2nn-sync-1 runs/2nn-async-1 --target 0.95 --out runs/report
+         windlass report runs/scaling --vary workers --out runs/report",
     ),
     (
         "flower",
@@ -143,7 +148,35 @@ fn adapt(command: &str, flag: Arg) -> Arg {
         ("flower", "mode") => flag.default_value("fedavg"),
         ("flower", "clients") => described(flag, "Number of clients (supernodes) [default: 10]"),
         ("flower", "command") => flag.hide(true),
-        ("compare", "lr") => described(flag, "Learning rate of every mode, or auto [default: 0.1]"),
+        ("compare", "lr") => described(flag, "Learning rate, or auto to tune it for each mode [default: 0.1 for sgd]")
+            .long_help(
+                "Learning rate, or auto to tune it for each mode [default: 0.1 for sgd]\n\nIn federated modes, this \
+                 is the learning rate of the clients, who use sgd. In the others, the default is 0.01 for momentum, \
+                 nesterov and adagrad, and 0.001 for rmsprop, adam and adamw, for any number of workers.",
+            ),
+        ("compare", "local_lr") => described(flag, "Learning rate of the clients [default: --lr]"),
+        ("compare", "batch_size") => {
+            described(flag, "Batch size per worker or client [default: 64; 10 if all modes are federated]")
+        }
+        ("compare", "epochs") => described(flag, "Budget of every mode, rounded to whole fedavg rounds [default: 8]"),
+        ("compare", "rounds") => described(flag, "Give every mode as many examples as this many fedavg rounds have"),
+        ("compare", "evaluate_every") => described(
+            flag,
+            "Examples between evaluations, or rounds if fedavg is the only mode [default: a tenth of an epoch, but \
+             20 to 200 evaluations]",
+        ),
+        ("compare", "schedule") => described(
+            flag,
+            "Schedule of the servers' learning rate, such as cosine or step (see train --help) [default: constant]",
+        ),
+        ("compare", "warmup") => {
+            described(flag, "Fraction of the run over which the servers' learning rate rises [default: 0]")
+        }
+        ("compare", "validation") => described(
+            flag,
+            "Training examples that --lr auto holds out [default: a fifth, at most 5000]. Without --lr auto, \
+             evaluate on this many instead of the test set",
+        ),
         ("compare", "clients") => described(flag, "Number of clients [default: 100 with a federated mode]"),
         ("compare", "mode" | "staleness" | "backup" | "buffer" | "variables" | "examples") => flag.hide(true),
         _ => flag,

@@ -14,9 +14,9 @@ mod values;
 
 use std::ffi::OsString;
 
-use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{ArgAction, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 
-pub(crate) use compare::{CompareFlags, Paper, ReproduceFlags, Rows};
+pub(crate) use compare::{CompareFlags, ModeSetting, Paper, ReportFlags, ReproduceFlags, Rows};
 pub(crate) use data::{DecimalFlag, MissingFlag, ScaleFlag};
 pub(crate) use federated::{HostingFlag, StragglerWorkFlag, WeightingFlag};
 pub(crate) use files::{
@@ -50,6 +50,11 @@ pub(crate) enum Command {
     Join(Box<JoinFlags>),
     /// Train in several modes and write a comparison report
     Compare(Box<CompareFlags>),
+    /// Write a comparison report from existing runs
+    ///
+    /// The runs may come from `train`, `join`, `compare` or plain windlass-ps processes. The report warns if they
+    /// differ in data, model or budget.
+    Report(ReportFlags),
     /// Run an unmodified Flower app on Windlass servers
     Flower(Box<FlowerFlags>),
     /// Reproduce the experiments of a paper
@@ -106,6 +111,32 @@ pub(crate) fn parse<T: Into<OsString> + Clone>(
 pub(crate) fn default_training_flags() -> TrainingFlags {
     let matches = TrainingFlags::augment_args(clap::Command::new("defaults")).get_matches_from(["defaults"]);
     TrainingFlags::from_arg_matches(&matches).expect("no training flag is required")
+}
+
+/// Parses the training flags among `given` again, as if they had been typed for one run.
+///
+/// # Errors
+/// If a value is invalid, or two flags conflict.
+pub(crate) fn training_flags(given: &Given) -> Result<TrainingFlags, String> {
+    let parser = TrainingFlags::augment_args(clap::Command::new("windlass"));
+    let mut words = vec!["windlass".to_owned()];
+    for (flag, long) in parser.get_arguments().filter_map(|flag| Some((flag, flag.get_long()?))) {
+        words.extend(given.values(long).iter().filter_map(|value| {
+            match (flag.get_action(), value.as_str()) {
+                (ArgAction::SetTrue, "true") => Some(format!("--{long}")),
+                (ArgAction::SetTrue, "false") => None,
+                _ => Some(format!("--{long}={value}")),
+            }
+        }));
+    }
+    let flags =
+        parser.try_get_matches_from(words).and_then(|matches| TrainingFlags::from_arg_matches(&matches));
+    flags.map_err(|error| {
+        // The rest of clap's message is the usage of a command that the user has not typed.
+        let text = error.render().to_string();
+        let problem = text.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
+        Vec::from_iter(problem.split_whitespace()).join(" ")
+    })
 }
 
 #[cfg(test)]

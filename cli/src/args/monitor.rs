@@ -42,6 +42,12 @@ pub(crate) struct WatchFlags {
     /// Local copy of the run's data, to evaluate the model here [default: no evaluation]
     #[arg(long, value_name = "PATH")]
     pub(crate) data: Option<PathBuf>,
+    /// Evaluate the model, and append the results to evaluations.jsonl in this directory
+    ///
+    /// Pass the --run-dir of server 0, or copy the file there afterward, so that `windlass report` can draw the
+    /// run's curve. Without --data, the data is read from the path in the plan.
+    #[arg(long, value_name = "DIR", conflicts_with = "run")]
+    pub(crate) record: Option<PathBuf>,
     /// How long to wait for the coordinator and all servers
     #[arg(long, alias = "connect-deadline", value_name = "TIME", default_value = "10s",
           value_parser = duration::parse_timeout)]

@@ -138,7 +138,7 @@ pub(crate) struct ClusterFlags {
     /// With elastic membership, the run then continues without it.
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration::parse_timeout)]
     pub(crate) lease: u64,
-    /// How long a worker may block the others without completing a step
+    /// How long a worker may block the others without completing a step, or while it loads its data
     #[arg(long, alias = "stall-deadline", value_name = "TIME", default_value = "10min",
           value_parser = duration::parse_timeout)]
     pub(crate) stall_timeout: u64,

@@ -11,6 +11,7 @@ mod identities;
 mod join;
 mod plan;
 mod predict;
+mod report;
 mod reproduce;
 mod top;
 mod train;
@@ -35,6 +36,7 @@ pub(crate) fn run(command: Command, given: Given, started: SystemTime) -> Outcom
         }
         Command::Join(flags) => on_runtime(join::run(&flags, given, started)),
         Command::Compare(flags) => on_runtime(compare::run(*flags, given)),
+        Command::Report(flags) => report::run(flags),
         Command::Reproduce(flags) => on_runtime(reproduce::run(flags)),
         Command::Plan(flags) => on_runtime(plan::run(&flags, given)),
         Command::Eval(flags) => eval::run(&flags),

@@ -77,7 +77,8 @@ pub(super) async fn launch(
         // Nor does it record how a resumed run began.
         None => (!is_resumed).then(|| repeat_from_plan(config, &directory, &target)),
     };
-    let (table, next_steps) = (format_summary(&summary), next_steps(&plan, &directory, &summary, repeat));
+    let (table, next_steps) =
+        (format_summary(&summary, plan.data.validation > 0), next_steps(&plan, &directory, &summary, repeat));
     print(&format!(
         "{name}, {}, {servers}, {workers}: finished in {elapsed}\n{table}\n{next_steps}",
         plan.mode

@@ -10,9 +10,11 @@ use windlass_worker::observer::{Observer, Seen};
 use crate::args::WatchFlags;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::evaluation::dataset;
-use crate::evaluation::evaluator::{EvalEvent, Evaluator};
+use crate::evaluation::evaluator::{EvalEvent, EvalTiming, Evaluator};
 use crate::launcher::signals::Interrupts;
 use crate::run_dir::discovery::RunAddress;
+use crate::run_dir::metrics::MetricsWriter;
+use crate::run_dir::{self, EVALUATIONS_FILE};
 use crate::ui::progress::ProgressReporter;
 
 /// Shows a run until it ends.
@@ -24,6 +26,12 @@ pub(crate) async fn run(flags: WatchFlags) -> Outcome<()> {
     let mut interrupts = Interrupts::listen()?;
     let run = flags.run.as_deref().or(flags.coordinator.as_deref()).expect("clap requires one of them");
     let address = RunAddress::of(run, flags.identity.as_deref())?;
+    if let Some(directory) = &flags.record {
+        run_dir::create(directory)?;
+        let file = directory.join(EVALUATIONS_FILE);
+        let opened = std::fs::OpenOptions::new().append(true).create(true).open(&file);
+        opened.or_fail(Exit::System, format!("could not write {}", file.display()))?;
+    }
     tokio::select! {
         outcome = watch(&flags, &address) => outcome,
         () = interrupts.next() => Err(interrupted()),
@@ -38,17 +46,21 @@ async fn watch(flags: &WatchFlags, address: &RunAddress) -> Outcome<()> {
     let (mut statuses, reader) = connected.or_exit(Exit::Network)?;
     let plan = statuses.plan().clone();
     progress.set_plan(&plan);
-    let mut evaluator = match &flags.data {
-        None => {
-            // Servers would wait for this observer to fetch its snapshots.
-            drop(reader);
-            None
-        }
-        Some(data) => {
-            let (loader_plan, data) = (plan.clone(), data.clone());
-            let loading = tokio::task::spawn_blocking(move || dataset::of_plan(&loader_plan, Some(&data)));
-            let scorer = loading.await.or_fail(Exit::System, "could not load the data")??;
-            Some(Evaluator::start(Arc::new(scorer), plan.clone(), reader, 0)?)
+    let mut evaluator = if flags.data.is_some() || flags.record.is_some() {
+        let (loader_plan, data) = (plan.clone(), flags.data.clone());
+        let loading = tokio::task::spawn_blocking(move || dataset::of_plan(&loader_plan, data.as_deref()));
+        let scorer = loading.await.or_fail(Exit::System, "could not load the data")??;
+        let timing = if flags.record.is_some() { EvalTiming::Complete } else { EvalTiming::Live };
+        Some(Evaluator::start(Arc::new(scorer), plan.clone(), reader, 0, timing)?)
+    } else {
+        // Servers would wait for this observer to fetch its snapshots.
+        drop(reader);
+        None
+    };
+    let mut recorder = flags.record.as_ref().map(|directory| MetricsWriter::new(directory, &plan));
+    let mut record = |event: &EvalEvent| {
+        if let (Some(recorder), EvalEvent::Evaluated(evaluation, _)) = (&mut recorder, event) {
+            recorder.add_evaluation(evaluation);
         }
     };
     let stop = loop {
@@ -58,7 +70,10 @@ async fn watch(flags: &WatchFlags, address: &RunAddress) -> Outcome<()> {
                 Seen::Stopped(stop) => break stop,
             },
             event = next_or_pending(&mut evaluator) => match event {
-                Some(event) => progress.show_evaluation(&event),
+                Some(event) => {
+                    record(&event);
+                    progress.show_evaluation(&event);
+                }
                 None => evaluator = None,
             },
         }
@@ -66,6 +81,7 @@ async fn watch(flags: &WatchFlags, address: &RunAddress) -> Outcome<()> {
     // Show evaluations that are still in progress, but not the errors caused by the servers exiting.
     while let Some(event) = next_or_none(&mut evaluator).await {
         if !matches!(event, EvalEvent::Lost(_) | EvalEvent::Failed(_)) {
+            record(&event);
             progress.show_evaluation(&event);
         }
     }

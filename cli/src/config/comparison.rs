@@ -1,113 +1,404 @@
-//! Derives the settings of each run in a comparison from the common flags.
+//! Derives every run of a comparison from one set of flags, and rejects the flags that would have no effect.
 
 use serde_json::{Value, json};
-use windlass_common::plan::{Every, Partition};
-use windlass_common::schedule::Shape;
+use windlass_common::plan::{LocalWork, Partition, Plan};
+use windlass_report::format::short;
 
+use super::budget::{Budget, EvaluateEvery, examples_in_epochs, examples_per_update};
+use super::data::Planned;
+use super::plan::base_lr;
 use super::rules::{RULES, Rule, Scope};
 use super::run_config::{RunConfig, Workload, workload};
-use crate::args::{Given, LearningRate, ModeName, ModeSpec, OrInf, TrainingFlags};
+use super::settings::BATCH_SIZE;
+use crate::args::{self, CompareFlags, Given, LearningRate, ModeName, ModeSetting, ModeSpec, TrainingFlags};
 use crate::error::{Failure, Outcome};
+use crate::ui::format::grouped;
 
+/// The default number of clients, if any mode is federated.
+const CLIENTS: u32 = 100;
+/// How often a script that declares the size of its data is evaluated.
+const SCRIPT_EVALUATIONS_PER_EPOCH: u64 = 10;
+/// The factor by which whole updates may change the budget that the user asked for.
+const ROUNDING_MAX: f64 = 1.25;
+/// The value of `--vary` that omits the flag.
+const DEFAULT: &str = "default";
 /// Flags that a comparison takes as the parameter of a mode, with an example.
 const PARAMETERS: [(&str, &str); 3] = [("staleness", "ssp:4"), ("backup", "sync:1"), ("buffer", "fedbuff:4")];
-/// Flags that tune the learning rate, which a script sets itself.
-const TUNING: [&str; 3] = ["grid", "grid-epochs", "mode-lrs"];
+/// Flags that must have the same value in all modes.
+const SHARED: &str = "model data label-column drop-column scale missing decimal classes validation clients partition \
+                      client-holdout feature-noise epochs rounds evaluate-every seed mode variable examples";
+/// The flags that a baseline takes besides the shared ones, and those that it takes unless all modes are federated.
+const BASELINE: &str = "batch-size compute-threads join-timeout rejoin-timeout lease stall-timeout";
+const BASELINE_OPTIMIZER: &str = "optimizer weight-decay schedule warmup";
 
-/// Checks that every flag applies to at least one of the modes, and returns the workload.
-///
-/// # Errors
-/// Names the first flag that would have no effect.
-pub(crate) fn check_comparison(
-    flags: &TrainingFlags,
-    given: &Given,
-    modes: &[ModeSpec],
-) -> Outcome<Workload> {
-    let workload = workload(flags, None)?;
-    if given.has("mode") && flags.mode.name != ModeName::Sync {
-        return Err(Failure::usage("`--mode` selects the mode of a single run")
-            .with_hint("list the modes with `--modes`"));
+fn is_in(list: &str, flag: &str) -> bool {
+    list.split_whitespace().any(|listed| listed == flag)
+}
+
+/// The conditions that all modes of a comparison have in common. A sweep has one for each value.
+#[derive(Clone, Debug)]
+pub(crate) struct Conditions {
+    pub(crate) workload: Workload,
+    modes: Vec<ModeSpec>,
+    /// The training flags of all modes, with the defaults of a comparison.
+    shared: Given,
+    own: Vec<ModeSetting>,
+    /// The size of the validation set that tunes learning rates, if the user chose it.
+    pub(crate) validation: Option<u64>,
+    /// `None` for a script, and until [`Self::resolve_budget`] has run.
+    pub(crate) budget: Option<Budget>,
+}
+
+impl Conditions {
+    /// Checks the flags for every mode. `varied` is a flag of `--vary` with one of its values.
+    ///
+    /// # Errors
+    /// Names the first flag that is invalid or would have no effect.
+    pub(crate) fn new(flags: &CompareFlags, given: &Given, varied: Option<(&str, &str)>) -> Outcome<Self> {
+        let workload = workload(&flags.training, None)?;
+        let mut modes = flags.modes.clone();
+        if workload.script().is_some() && !given.has("modes") {
+            // Few scripts are written for federated clients.
+            modes.retain(|mode| !mode.name.is_federated());
+        }
+        if workload.script().is_none() && modes.iter().any(|mode| mode.name == ModeName::Diloco) {
+            return Err(Failure::usage("diloco requires a script")
+                .with_hint("add `-- python train.py`, or compare fedavg, which also takes local steps"));
+        }
+        check_modes(&modes, given, &flags.set)?;
+        let mut shared = given.filter(|flag| flag == "server-lr" || rule(flag).is_some());
+        if let Some((flag, value)) = varied {
+            check_varied(flag, given)?;
+            if value != DEFAULT {
+                shared.set(flag, value);
+            }
+        }
+        let mut this =
+            Self { workload, modes, shared, own: flags.set.clone(), validation: None, budget: None };
+        this.check_effects()?;
+        varied.into_iter().try_for_each(|(flag, value)| this.check_all_follow(flag, value, flags))?;
+        this.add_defaults()?;
+        for &mode in &this.modes {
+            this.config(mode, this.untuned_lr(mode)?)?.draft("any")?;
+        }
+        Ok(this)
     }
-    if let Some((flag, example)) = PARAMETERS.into_iter().find(|(flag, _)| given.has(flag)) {
-        return Err(Failure::usage(format!("`compare` does not take `--{flag}`"))
-            .with_hint(format!("add the value to its mode, as in `--modes {example}`")));
+
+    pub(crate) fn modes(&self) -> &[ModeSpec] {
+        &self.modes
     }
-    if let Some(flag) = TUNING.into_iter().find(|flag| given.has(flag) && workload.script().is_some()) {
-        return Err(Failure::usage(format!("`--{flag}` cannot be used with a script"))
-            .with_hint("the script sets its own learning rate"));
+
+    /// Whether a mode gets its value of this flag from the flags that all modes share.
+    pub(crate) fn inherits(&self, mode: ModeSpec, flag: &str) -> bool {
+        let is_own = |flag| self.own.iter().any(|own| own.mode == mode && own.flag == flag);
+        let is_replaced = match flag {
+            "lr" if self.trains_clients(mode) => is_own("local-lr") || self.shared.has("local-lr"),
+            "local-lr" => is_own("lr"),
+            _ => false,
+        };
+        self.applies(mode, flag, self.shared.value(flag)) && !is_own(flag) && !is_replaced
     }
-    if flags.federated.partition == Partition::Own {
-        return Err(Failure::usage("`compare` does not support `--partition own`")
-            .with_hint("every mode must train on the same data, so choose another partition"));
+
+    /// Whether a mode's learning rate is tuned.
+    pub(crate) fn is_tuned(&self, mode: ModeSpec) -> bool {
+        self.lr_flag(mode).as_deref() == Some("auto")
     }
-    if let Some((_, mode)) = modes.iter().enumerate().find(|(i, mode)| modes[..*i].contains(mode)) {
-        return Err(
-            Failure::usage(format!("`--modes` lists {mode} twice")).with_hint("repeat runs with `--seeds`")
-        );
+
+    /// The learning rate of a mode's gradient steps, or its default if it is tuned; `None` for a script.
+    ///
+    /// # Errors
+    /// If a flag is invalid.
+    pub(crate) fn untuned_lr(&self, mode: ModeSpec) -> Outcome<Option<f64>> {
+        if self.workload.script().is_some() {
+            return Ok(None);
+        }
+        let mut flags = self.flags_of(mode);
+        flags.remove("local-lr");
+        flags.set("lr", self.lr_flag(mode).as_deref().unwrap_or("auto"));
+        let optimization = parse(&flags)?.optimization;
+        Ok(Some(match optimization.lr {
+            Some(LearningRate::Value(lr)) => lr,
+            _ if mode.name.is_federated() => LocalWork::default().rate,
+            _ => base_lr(&optimization.optimizer),
+        }))
     }
-    for rule in RULES.iter().filter(|rule| given.has(rule.flag)) {
-        if !modes.iter().any(|&mode| applies(rule, &workload, mode, given)) {
-            let flag = rule.flag;
-            modes.iter().try_for_each(|&mode| rule.check_workload(scope(&workload, mode)))?;
-            return Err(Failure::usage(format!("`--{flag}` applies to none of the modes in `--modes`"))
-                .with_hint("remove the flag, or add a mode that uses it"));
+
+    /// The run of one mode. `lr` is that of its gradient steps, as in [`Self::untuned_lr`].
+    ///
+    /// # Errors
+    /// If a flag is invalid.
+    pub(crate) fn config(&self, mode: ModeSpec, lr: Option<f64>) -> Outcome<RunConfig> {
+        let mut flags = self.flags_of(mode);
+        flags.set("mode", mode.name);
+        if let (Some(flag), Some(parameter)) = (parameter_flag(mode.name), mode.parameter) {
+            flags.set(flag, parameter);
+        }
+        match lr {
+            Some(lr) if mode.name.is_federated() => {
+                flags.remove("lr");
+                flags.set("local-lr", lr);
+                flags.remove("server-lr").into_iter().for_each(|lr| flags.set("lr", lr));
+            }
+            Some(lr) => flags.set("lr", lr),
+            None => {}
+        }
+        self.config_of(flags)
+    }
+
+    /// One worker that trains on all the data, without emulation or compression. For a built-in model, `clients` is
+    /// the number of clients whose data it pools.
+    ///
+    /// # Errors
+    /// If a flag is invalid.
+    pub(crate) fn baseline(&self, clients: u32) -> Outcome<RunConfig> {
+        let sync = ModeSpec { name: ModeName::Sync, parameter: None };
+        let is_federated = self.modes.iter().all(|mode| mode.name.is_federated());
+        let takes = |flag: &str| {
+            is_in(SHARED, flag) || is_in(BASELINE, flag) || !is_federated && is_in(BASELINE_OPTIMIZER, flag)
+        };
+        let mut shared = self.shared.filter(|flag| takes(flag) || flag == "lr");
+        if let (true, Some(lr)) = (is_federated, self.shared.value("local-lr")) {
+            shared.set("lr", lr);
+        }
+        shared.set("clients", clients);
+        shared.set("workers", 1);
+        shared.set("servers", 1);
+        let pooled = Self { shared, own: Vec::new(), ..self.clone() };
+        pooled.config(sync, pooled.untuned_lr(sync)?)
+    }
+
+    /// One worker that runs a script, under the emulated conditions of the modes but without stragglers.
+    ///
+    /// # Errors
+    /// If a flag is invalid.
+    pub(crate) fn single_worker(&self) -> Outcome<RunConfig> {
+        let mut shared = self.shared.filter(|flag| !flag.starts_with("slow-"));
+        shared.set("workers", 1);
+        Self { shared, own: Vec::new(), ..self.clone() }
+            .config(ModeSpec { name: ModeName::Sync, parameter: None }, None)
+    }
+
+    /// Loads the data of a built-in model and sets the budget. Returns the plan that it is derived from.
+    ///
+    /// # Errors
+    /// If the data is invalid, or the updates of a mode are too large for all modes to have this budget.
+    pub(crate) fn resolve_budget(&mut self) -> Outcome<Planned> {
+        let fedavg = self.modes.iter().find(|mode| mode.name == ModeName::Fedavg);
+        let mode = *fedavg.unwrap_or(&self.modes[0]);
+        let config = self.config(mode, self.untuned_lr(mode)?)?;
+        let planned = config.plan("any", None)?;
+        let interval = match config.settings.optimization.evaluate_every {
+            None => EvaluateEvery::Default,
+            Some(rounds) if fedavg.is_some() && self.modes.len() == 1 => EvaluateEvery::Rounds(rounds),
+            Some(examples) => EvaluateEvery::Examples(examples),
+        };
+        let rounds = config.settings.federated.rounds;
+        let budget = Budget::new(&planned.plan, rounds, interval);
+        if self.modes.len() > 1 {
+            let wanted = if rounds.is_some() { budget.examples } else { examples_in_epochs(&planned.plan) };
+            self.check_rounding(&planned.plan, wanted, budget)?;
+        }
+        self.budget = Some(budget);
+        Ok(planned)
+    }
+
+    fn check_rounding(&self, with_data: &Plan, wanted: u64, budget: Budget) -> Outcome<()> {
+        // FedAvg comes first, because the others get the budget that its rounds result in.
+        let mut modes = self.modes.clone();
+        modes.sort_by_key(|mode| mode.name != ModeName::Fedavg);
+        for mode in modes {
+            let mut plan = self.config(mode, self.untuned_lr(mode)?)?.draft("any")?;
+            plan.data.train_examples = with_data.data.train_examples;
+            let update = examples_per_update(&plan);
+            let (wanted, trained) = match mode.name {
+                ModeName::Fedavg => (wanted, budget.examples),
+                _ => (budget.examples, budget.examples.div_ceil(update).saturating_mul(update)),
+            };
+            if wanted.max(trained) as f64 > wanted.min(trained) as f64 * ROUNDING_MAX {
+                let epochs = short(update as f64 / plan.data.train_examples as f64);
+                let (wanted, update) = (grouped(wanted), grouped(update));
+                let message = format!(
+                    "the modes cannot share a budget of {wanted} examples, because one update of {mode} has {update}"
+                );
+                return Err(
+                    Failure::usage(message).with_hint(format!("train for a multiple of {epochs} epochs"))
+                );
+            }
+        }
+        Ok(())
+    }
+
+    fn config_of(&self, flags: Given) -> Outcome<RunConfig> {
+        let command = self.workload.script().unwrap_or_default().to_vec();
+        let settings = TrainingFlags { command, ..parse(&flags)? };
+        let mut config = RunConfig::without_checkpoints(self.workload.clone(), settings, flags);
+        (config.budget, config.evaluations_per_epoch) = (self.budget, SCRIPT_EVALUATIONS_PER_EPOCH);
+        Ok(config)
+    }
+
+    /// The shared flags that a mode inherits, and its own.
+    fn flags_of(&self, mode: ModeSpec) -> Given {
+        let mut flags = self.shared.filter(|flag| self.inherits(mode, flag));
+        self.own.iter().filter(|own| own.mode == mode).for_each(|own| flags.set(&own.flag, &own.value));
+        flags
+    }
+
+    /// What the user typed for the learning rate of a mode's gradient steps.
+    fn lr_flag(&self, mode: ModeSpec) -> Option<String> {
+        let mut flags = self.flags_of(mode);
+        flags.remove("local-lr").filter(|_| mode.name.is_federated()).or(flags.remove("lr"))
+    }
+
+    fn trains_clients(&self, mode: ModeSpec) -> bool {
+        mode.name.is_federated() && self.workload.script().is_none()
+    }
+
+    fn scope(&self, mode: ModeSpec) -> Scope {
+        let is_diloco = mode.name == ModeName::Diloco;
+        Scope {
+            mode: if is_diloco { ModeName::Sync } else { mode.name },
+            is_script: self.workload.script().is_some(),
+            has_custom_model: self.workload.has_custom_model(),
+            has_interval: is_diloco,
         }
     }
-    Ok(workload)
-}
 
-fn scope(workload: &Workload, mode: ModeSpec) -> Scope {
-    let is_diloco = mode.name == ModeName::Diloco;
-    Scope {
-        mode: if is_diloco { ModeName::Sync } else { mode.name },
-        is_script: workload.script().is_some(),
-        has_custom_model: workload.has_custom_model(),
-        has_interval: is_diloco,
+    fn applies(&self, mode: ModeSpec, flag: &str, value: Option<&str>) -> bool {
+        match flag {
+            _ if mode.parameter.is_some() && parameter_flag(mode.name) == Some(flag) => false,
+            "server-lr" | "local-lr" => self.trains_clients(mode),
+            "batch-size" if value == Some("inf") => self.trains_clients(mode),
+            // The other modes synchronize in every step, which is what DiLoCo is compared with.
+            "sync-every" if mode.name != ModeName::Diloco => false,
+            _ => rule(flag).is_some_and(|rule| rule.check(self.scope(mode), value).is_ok()),
+        }
     }
-}
 
-fn applies(rule: &Rule, workload: &Workload, mode: ModeSpec, given: &Given) -> bool {
-    let scope = scope(workload, mode);
-    // The other modes synchronize in every step, which is what DiLoCo is compared with.
-    (rule.flag != "sync-every" || scope.has_interval) && rule.check(scope, given.value(rule.flag)).is_ok()
+    /// The error for a flag that does not apply to the workload, if that is the reason why it has no effect.
+    fn check_workload(&self, flag: &str) -> Outcome<()> {
+        if flag == "server-lr" && self.workload.script().is_some() {
+            return Err(Failure::usage("`--server-lr` cannot be used with a script"));
+        }
+        self.modes
+            .iter()
+            .try_for_each(|&mode| rule(flag).map_or(Ok(()), |rule| rule.check_workload(self.scope(mode))))
+    }
+
+    fn check_effects(&self) -> Outcome<()> {
+        if let Some(flag) =
+            self.shared.flags().find(|flag| !self.modes.iter().any(|&mode| self.inherits(mode, flag)))
+        {
+            self.check_workload(flag)?;
+            let value = self.shared.value(flag);
+            return Err(match self.modes.iter().any(|&mode| self.applies(mode, flag, value)) {
+                false => Failure::usage(format!("`--{flag}` applies to none of the modes in `--modes`"))
+                    .with_hint("remove the flag, or add a mode that uses it"),
+                true if flag == "lr" => {
+                    Failure::usage("`--lr` has no effect, because every mode has its own learning rate")
+                        .with_hint(
+                            "remove it; `--server-lr` sets the servers' learning rate in federated modes",
+                        )
+                }
+                true => Failure::usage(format!(
+                    "`--{flag}` has no effect, because `--set` replaces it in every mode"
+                )),
+            });
+        }
+        for ModeSetting { mode, flag, value } in &self.own {
+            if !self.applies(*mode, flag, Some(value)) {
+                self.check_workload(flag)?;
+                return Err(Failure::usage(format!(
+                    "`--set` gives {mode} `--{flag}`, which does not apply to it"
+                )));
+            }
+        }
+        self.modes.iter().try_for_each(|&mode| self.check_mode(mode))
+    }
+
+    /// Rejects a mode's own value for the swept flag, because its rows would be labeled with values it never had.
+    fn check_all_follow(&self, flag: &str, value: &str, flags: &CompareFlags) -> Outcome<()> {
+        let has_own = |mode: ModeSpec| {
+            let has_own_lr = flags.mode_lrs.iter().any(|(of, _)| *of == mode);
+            self.applies(mode, flag, Some(value))
+                && (!self.inherits(mode, flag) || has_own_lr && is_in("lr local-lr", flag))
+        };
+        match self.modes.iter().find(|&&mode| value != DEFAULT && has_own(mode)) {
+            Some(mode) => {
+                Err(Failure::usage(format!("`--vary` sweeps `--{flag}`, but {mode} has its own value"))
+                    .with_hint(format!("remove that setting, or remove {mode} from `--modes`")))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Checks the flags that depend on others.
+    fn check_mode(&self, mode: ModeSpec) -> Outcome<()> {
+        let (flags, is_script) = (self.flags_of(mode), self.workload.script().is_some());
+        let is_mixed = self.modes.iter().any(|other| !other.name.is_federated());
+        let has_stragglers = self.modes.iter().any(|&other| self.flags_of(other).has("slow-workers"));
+        if let Some(flag) =
+            ["slow-factor", "slow-pattern"].into_iter().find(|flag| flags.has(flag) && !has_stragglers)
+        {
+            return Err(Failure::usage(format!("`--{flag}` requires `--slow-workers`")));
+        }
+        if flags.has("lr") && flags.has("local-lr") {
+            return Err(Failure::usage(format!("`--set` gives {mode} both `--lr` and `--local-lr`"))
+                .with_hint("both are the clients' learning rate; the servers' is `--server-lr`"));
+        }
+        if is_script && self.is_tuned(mode) {
+            return Err(Failure::usage("`--lr auto` cannot be used with a script")
+                .with_hint("the script has no validation set to tune on"));
+        }
+        if is_script && mode.name == ModeName::Fedavg && flags.has("evaluate-every") && self.modes.len() > 1 {
+            return Err(Failure::usage(
+                "`--evaluate-every` counts examples, but a script's fedavg rounds have no known size",
+            )
+            .with_hint("omit it, and every mode is evaluated once per round's worth of examples"));
+        }
+        let optimizer = parse(&self.shared.filter(|flag| flag == "optimizer"))?.optimization.optimizer.name();
+        let shares_lr = self.shared.has("lr") && self.inherits(mode, "lr") && !self.is_tuned(mode);
+        if self.trains_clients(mode) && is_mixed && shares_lr && optimizer != "sgd" {
+            return Err(Failure::usage(format!(
+                "`--lr` would be the learning rate of {optimizer}, and of sgd on the clients of {mode}"
+            ))
+            .with_hint("give the clients their own with `--local-lr`"));
+        }
+        Ok(())
+    }
+
+    fn add_defaults(&mut self) -> Outcome<()> {
+        if self.workload.script().is_some() {
+            return Ok(());
+        }
+        let flags =
+            parse(&self.shared.filter(|flag| ["partition", "workers", "validation"].contains(&flag)))?;
+        if flags.federated.partition == Partition::Own {
+            return Err(Failure::usage("`compare` does not support `--partition own`")
+                .with_hint("every mode must train on the same data, so choose another partition"));
+        }
+        if self.modes.iter().any(|mode| mode.name.is_federated()) {
+            // Federated modes sample from the clients. The other modes train on the union of the same partitions.
+            self.shared.set_default("clients", CLIENTS.max(flags.cluster.workers));
+        }
+        if self.modes.iter().any(|mode| !mode.name.is_federated()) {
+            self.shared.set_default("batch-size", BATCH_SIZE);
+        }
+        // The learning rate is constant, like that of the clients.
+        self.shared.set_default("schedule", "constant");
+        self.shared.set_default("warmup", 0);
+        if self.modes.iter().any(|&mode| self.is_tuned(mode)) {
+            // Only the search holds these examples out. The reported runs are evaluated on the test set.
+            self.validation = self.shared.remove("validation").map(|_| flags.data.validation);
+        }
+        match self.validation {
+            Some(0) => Err(Failure::usage("`--lr auto` requires a `--validation` above 0")
+                .with_hint("the test set never chooses a setting")),
+            _ => Ok(()),
+        }
+    }
 }
 
 impl RunConfig {
-    /// The run of one mode in a comparison. It takes the flags that apply to the mode. `lr` is the learning rate of
-    /// a built-in model: that of the clients in federated modes, and of the servers otherwise.
-    pub(crate) fn for_comparison(
-        workload: &Workload,
-        flags: &TrainingFlags,
-        given: &Given,
-        mode: ModeSpec,
-        lr: f64,
-    ) -> Self {
-        let given = given.filter(|flag| {
-            RULES.iter().any(|rule| rule.flag == flag && applies(rule, workload, mode, given))
-        });
-        let mut settings = flags.clone();
-        set_mode(&mut settings, mode);
-        let optimization = &mut settings.optimization;
-        match (workload.script(), mode.name) {
-            (Some(_), ModeName::Diloco) => {}
-            (Some(_), _) => {
-                (optimization.lr, optimization.schedule, optimization.warmup) = (None, None, None);
-                (optimization.optimizer, optimization.weight_decay) = (Default::default(), None);
-            }
-            (None, name) if name.is_federated() => {
-                (optimization.lr, optimization.schedule, optimization.warmup) = (None, None, None);
-                settings.federated.local_lr = lr;
-            }
-            (None, _) => {
-                // By default the learning rate is constant, like that of the clients.
-                optimization.lr = Some(LearningRate::Value(lr));
-                optimization.schedule.get_or_insert(Shape::Constant);
-                optimization.warmup.get_or_insert(0.0);
-            }
-        }
-        Self::without_checkpoints(workload.clone(), settings, given)
-    }
-
     /// Identifies the settings of a script's run without starting the script.
     ///
     /// # Errors
@@ -115,33 +406,69 @@ impl RunConfig {
     pub(crate) fn script_key(&self) -> Outcome<Value> {
         let command = self.workload.script().unwrap_or_default().iter().map(|word| word.to_string_lossy());
         // The draft covers the defaults. The flags cover settings that depend on what the script declares.
+        let (command, draft) = (command.collect::<Vec<_>>(), self.draft("any")?.to_text());
+        let flags = self.given.filter(|flag| flag != "seed");
         Ok(
-            json!({ "command": command.collect::<Vec<_>>(), "flags": self.given, "draft": self.draft("any")?.to_text() }),
+            json!({ "command": command, "flags": flags, "draft": draft, "client_updates": self.client_updates }),
         )
     }
 }
 
-/// Selects the mode, and clears the settings that the plan would otherwise take although the mode does not use them.
-fn set_mode(settings: &mut TrainingFlags, ModeSpec { name, parameter }: ModeSpec) {
-    let flags = &mut settings.mode;
-    flags.name = name;
-    match name {
-        ModeName::Sync => flags.backup = parameter,
-        ModeName::Ssp => flags.staleness = parameter.map(|bound| OrInf(Some(bound.into()))),
-        ModeName::Softsync | ModeName::Batchsync | ModeName::Fedbuff => flags.buffer = parameter,
-        ModeName::Diloco => {
-            flags.sync_every = parameter.map(|steps| Every::Steps(steps.into())).or(flags.sync_every)
+fn rule(flag: &str) -> Option<&'static Rule> {
+    RULES.iter().find(|rule| rule.flag == flag)
+}
+
+fn parse(flags: &Given) -> Outcome<TrainingFlags> {
+    args::training_flags(flags).map_err(Failure::usage)
+}
+
+/// The flag that the parameter of a mode stands for.
+fn parameter_flag(mode: ModeName) -> Option<&'static str> {
+    match mode {
+        ModeName::Sync => Some("backup"),
+        ModeName::Ssp => Some("staleness"),
+        ModeName::Softsync | ModeName::Batchsync | ModeName::Fedbuff => Some("buffer"),
+        ModeName::Diloco => Some("sync-every"),
+        ModeName::Async | ModeName::Fedavg | ModeName::Fedasync => None,
+    }
+}
+
+fn check_modes(modes: &[ModeSpec], given: &Given, own: &[ModeSetting]) -> Outcome<()> {
+    if given.has("mode") {
+        return Err(Failure::usage("`--mode` selects the mode of a single run")
+            .with_hint("list the modes with `--modes`"));
+    }
+    if let Some((flag, example)) = PARAMETERS.into_iter().find(|(flag, _)| given.has(flag)) {
+        return Err(Failure::usage(format!("`compare` does not take `--{flag}`"))
+            .with_hint(format!("add the value to its mode, as in `--modes {example}`")));
+    }
+    if let Some((_, mode)) = modes.iter().enumerate().find(|(i, mode)| modes[..*i].contains(mode)) {
+        return Err(
+            Failure::usage(format!("`--modes` lists {mode} twice")).with_hint("repeat runs with `--seeds`")
+        );
+    }
+    for (index, ModeSetting { mode, flag, .. }) in own.iter().enumerate() {
+        if !modes.contains(mode) {
+            return Err(Failure::usage(format!("`--set` names {mode}, which is not in `--modes`")));
         }
-        ModeName::Async | ModeName::Fedavg | ModeName::Fedasync => {}
+        if is_in(SHARED, flag) {
+            return Err(Failure::usage(format!("`--set` cannot change `--{flag}`, which all modes share")));
+        }
+        if own[..index].iter().any(|earlier| (&earlier.mode, &earlier.flag) == (mode, flag)) {
+            return Err(Failure::usage(format!("`--set` gives {mode} `--{flag}` twice")));
+        }
     }
-    if name != ModeName::Diloco {
-        flags.sync_every = None;
-    }
-    if name != ModeName::Fedavg {
-        settings.federated.rounds = None;
-    }
-    if !name.is_federated() {
-        settings.emulation.client_dropout = 0.0;
-        settings.optimization.batch_size.take_if(|OrInf(size)| size.is_none());
+    Ok(())
+}
+
+fn check_varied(flag: &str, given: &Given) -> Outcome<()> {
+    match flag {
+        "mode" | "seed" => {
+            Err(Failure::usage(format!("`--vary` cannot sweep `--{flag}`"))
+                .with_hint(format!("use `--{flag}s`")))
+        }
+        _ if given.has(flag) => Err(Failure::usage(format!("`--vary` and `--{flag}` set the same flag"))
+            .with_hint("use only one of them")),
+        _ => Ok(()),
     }
 }

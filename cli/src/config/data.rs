@@ -55,6 +55,9 @@ impl RunConfig {
             plan.mode = Mode::Fedavg(Fedavg { rounds, ..fedavg.clone() });
         }
         plan.training.evaluate_every = self.evaluation_interval(&plan, script);
+        if let Some(budget) = self.budget {
+            budget.apply(&mut plan);
+        }
         plan.check().or_exit(Exit::Usage)?;
         Ok(Planned { plan, scorer })
     }

@@ -28,7 +28,7 @@ pub(super) fn clients(config: &RunConfig, script: Option<&ModelSpec>) -> Clients
 }
 
 /// The emulated stragglers, dropouts and links.
-pub(crate) fn heterogeneity(settings: &TrainingFlags) -> Heterogeneity {
+pub(super) fn heterogeneity(settings: &TrainingFlags) -> Heterogeneity {
     let flags = &settings.emulation;
     Heterogeneity {
         step_time: flags.step_time,

@@ -1,5 +1,6 @@
 //! Resolves the arguments into a [`RunConfig`], validates it, and turns it into a plan.
 
+pub(crate) mod budget;
 mod comparison;
 mod data;
 mod federated;
@@ -10,9 +11,8 @@ mod rules;
 mod run_config;
 mod settings;
 
-pub(crate) use comparison::check_comparison;
+pub(crate) use comparison::Conditions;
 pub(crate) use data::Planned;
-pub(crate) use federated::heterogeneity;
 pub(crate) use model_spec::ModelSpec;
 pub(crate) use plan::lower_lr_flag;
 pub(crate) use run_config::{RunConfig, Workload, script_name};

@@ -204,11 +204,17 @@ fn default_lr(optimizer: &Optimizer, mode: &Mode, workers: u32) -> f64 {
         Mode::Softsync { buffer, .. } => *buffer,
         Mode::Async { .. } | Mode::Ssp { .. } | Mode::Fedavg(_) | Mode::Fedbuff { .. } => 1,
     };
-    let factor = f64::from(averaged.clamp(1, LR_FACTOR_MAX));
+    let factor = if is_adaptive { 1 } else { averaged.clamp(1, LR_FACTOR_MAX) };
+    // Dividing by the inverse gives 0.3, where multiplying would give 0.30000000000000004.
+    if factor == 1 { base_lr(optimizer) } else { f64::from(factor) / base_lr(optimizer).recip() }
+}
+
+/// The default learning rate for steps that use a single gradient.
+pub(super) fn base_lr(optimizer: &Optimizer) -> f64 {
     match optimizer {
-        Optimizer::Sgd(_) => factor / 10.0,
+        Optimizer::Sgd(_) => 0.1,
         // With momentum 0.9, the velocity sums about ten gradients.
-        Optimizer::Momentum(_) | Optimizer::Nesterov(_) => factor / 100.0,
+        Optimizer::Momentum(_) | Optimizer::Nesterov(_) => 0.01,
         Optimizer::Adagrad(_) => 0.01,
         Optimizer::Rmsprop(_) | Optimizer::Adam(_) | Optimizer::Adamw(_) => 0.001,
         // It receives the workers' local updates, as federated modes do.

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use windlass_common::codec::Codec;
 use windlass_common::plan::{Checkpoints, Every, LogKeeps, OWN_MODEL, Plan};
 
+use super::budget::Budget;
 use super::model_spec::ModelSpec;
 use crate::args::{
     FlowerFlags, Given, LearningRate, LogFlag, MembershipFlag, ModeName, SourceFlags, TrainingFlags,
@@ -37,6 +38,15 @@ impl Workload {
     /// The path of a user's worker program.
     pub(crate) fn program(&self) -> Option<&Path> {
         if let Self::Executable { program, .. } = self { Some(program) } else { None }
+    }
+
+    /// The command that the workers run, unless it is the built-in one.
+    pub(crate) fn command(&self) -> Vec<String> {
+        let words = self.script().unwrap_or_default().iter().map(OsString::as_os_str);
+        words
+            .chain(self.program().map(Path::as_os_str))
+            .map(|word| word.to_string_lossy().into_owned())
+            .collect()
     }
 
     /// The arguments that select this workload, with a leading space, for the end of a command line.
@@ -75,7 +85,11 @@ pub(crate) struct RunConfig {
     /// The number of ranks under `windlass join`.
     pub(super) ranks: Option<u32>,
     /// How often to evaluate in modes without rounds, unless `--evaluate-every` is given.
-    pub(crate) evaluations_per_epoch: u64,
+    pub(super) evaluations_per_epoch: u64,
+    /// In a comparison, this replaces the length and the evaluation interval in `settings`.
+    pub(crate) budget: Option<Budget>,
+    /// In a comparison, the updates after which a script stops in a federated mode without rounds.
+    pub(crate) client_updates: Option<u64>,
 }
 
 impl RunConfig {
@@ -137,6 +151,8 @@ impl RunConfig {
             init_from: None,
             ranks: None,
             evaluations_per_epoch: 1,
+            budget: None,
+            client_updates: None,
         }
     }
 

@@ -50,7 +50,7 @@ pub(crate) fn of_plan(plan: &Plan, path: Option<&Path>) -> Outcome<Scorer> {
     scorer(plan, data, true)
 }
 
-/// Like [`of_plan`], but accepts any data that fits the model. Also returns whether it is the plan's own data.
+/// Like [`of_plan`], but accepts any data that fits the model, and never evaluates on a validation set. Also returns whether it is the plan's own data.
 ///
 /// # Errors
 /// If the data does not fit, or the plan's model differs from the built-in one of that name.
@@ -64,6 +64,11 @@ pub(crate) fn of_plan_on_any(plan: &Plan, path: Option<&Path>) -> Outcome<(Score
     }
     let data = load(plan, path)?;
     let is_original = fingerprint(&data) == plan.data.fingerprint;
+    if plan.data.validation > 0 {
+        let mut whole = plan.clone();
+        whole.data.validation = 0;
+        return Ok((scorer(plan, load(&whole, path)?, false)?, is_original));
+    }
     Ok((scorer(plan, data, is_original)?, is_original))
 }
 

@@ -1,7 +1,7 @@
 //! Evaluates the snapshots of a run in the background, as they become available.
 
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::{self, JoinHandle};
 
 use tokio::runtime::Handle;
@@ -13,8 +13,23 @@ use windlass_worker::client::ClientError;
 use windlass_worker::models::Score;
 use windlass_worker::observer::{SnapshotReader, SnapshotSeen};
 
-use super::scorer::Scorer;
+use super::scorer::{Scorer, all_cores};
 use crate::error::{OrExit, Outcome};
+
+/// The memory for snapshots that wait for their evaluation, and a limit on their number.
+const BACKLOG_BYTES: u64 = 512 << 20;
+const BACKLOG_MAX: u64 = 4096;
+
+/// When snapshots are evaluated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum EvalTiming {
+    /// During training. Points are skipped if evaluation is slower than training.
+    Live,
+    /// During training, with a backlog so that no point is skipped.
+    Complete,
+    /// After training, or when the backlog is full, so that evaluation takes no CPU time from training.
+    Deferred,
+}
 
 /// Computes the metrics of a model.
 pub(crate) trait EvalBackend: Send + Sync {
@@ -34,6 +49,18 @@ impl EvalBackend for Scorer {
     /// Uses one thread, and leaves the other cores to training.
     fn evaluate(&self, parameters: &Arc<Vec<f32>>) -> Result<Metrics, String> {
         self.score(parameters, 1).map(|score| metrics_of(&score)).map_err(|error| error.to_string())
+    }
+}
+
+/// Evaluates a built-in model on all cores.
+pub(crate) struct OnAllCores(pub(crate) Arc<Scorer>);
+
+impl EvalBackend for OnAllCores {
+    fn evaluate(&self, parameters: &Arc<Vec<f32>>) -> Result<Metrics, String> {
+        self.0
+            .score(parameters, all_cores())
+            .map(|score| metrics_of(&score))
+            .map_err(|error| error.to_string())
     }
 }
 
@@ -66,7 +93,8 @@ pub(crate) struct LastEvaluation {
 pub(crate) struct Evaluator {
     events: mpsc::UnboundedReceiver<EvalEvent>,
     thread: JoinHandle<Option<LastEvaluation>>,
-    _cancel_on_drop: oneshot::Sender<()>,
+    /// Dropping this stops the fetching.
+    cancel: Option<oneshot::Sender<()>>,
 }
 
 impl Evaluator {
@@ -80,26 +108,41 @@ impl Evaluator {
         plan: Plan,
         reader: SnapshotReader,
         first: u64,
+        timing: EvalTiming,
     ) -> Outcome<Self> {
         let model_bytes = 4 * plan.layout().or_exit(Exit::Usage)?.total();
-        let (fetched, snapshots) = sync_channel(backend.prefetch(model_bytes));
+        let backlog = (BACKLOG_BYTES / model_bytes.max(1)).min(BACKLOG_MAX) as usize;
+        let (ahead, deferred) = match timing {
+            EvalTiming::Live => (backend.prefetch(model_bytes), 0),
+            EvalTiming::Complete => (backlog, 0),
+            EvalTiming::Deferred => (backlog, backlog),
+        };
+        let (fetched, snapshots) = sync_channel(ahead);
         // Each evaluation takes a while to reach and to compute, so this channel needs no bound.
         let (sender, events) = mpsc::unbounded_channel();
         let ((cancel, canceled), runtime) = (oneshot::channel(), Handle::current());
         let failed = "could not start the evaluator's threads";
         let fetching = move || fetch(&runtime, &plan, reader, first, &fetched, canceled);
         thread::Builder::new().name("snapshots".into()).spawn(fetching).or_fail(Exit::System, failed)?;
-        let evaluating = move || evaluate(&*backend, snapshots, &sender);
+        let evaluating = move || {
+            let held: Vec<EvalEvent> = snapshots.iter().take(deferred).collect();
+            evaluate(&*backend, held.into_iter().chain(snapshots), &sender)
+        };
         let thread = thread::Builder::new()
             .name("evaluator".into())
             .spawn(evaluating)
             .or_fail(Exit::System, failed)?;
-        Ok(Self { events, thread, _cancel_on_drop: cancel })
+        Ok(Self { events, thread, cancel: Some(cancel) })
     }
 
     /// The next result; `None` when there will be no more. Cancel safe.
     pub(crate) async fn next(&mut self) -> Option<EvalEvent> {
         self.events.recv().await
+    }
+
+    /// Fetches no further snapshots. Those that have been fetched are still evaluated.
+    pub(crate) fn stop_fetching(&mut self) {
+        self.cancel = None;
     }
 
     /// Call this after the last result.
@@ -135,7 +178,7 @@ fn fetch(
                 let evaluation = Evaluation::new(plan, examples_min.0, step.0, Metrics::default());
                 (
                     EvalEvent::Evaluated(
-                        Evaluation { pushes: pushes_min, at_us, ..evaluation },
+                        Evaluation { pushes: pushes_min, at_us, point: Some(point), ..evaluation },
                         Arc::new(parameters),
                     ),
                     Some(point + 1),
@@ -161,7 +204,7 @@ fn fetch(
 /// Fills in the metrics of each snapshot.
 fn evaluate(
     backend: &dyn EvalBackend,
-    snapshots: Receiver<EvalEvent>,
+    snapshots: impl Iterator<Item = EvalEvent>,
     events: &mpsc::UnboundedSender<EvalEvent>,
 ) -> Option<LastEvaluation> {
     let mut last = None;

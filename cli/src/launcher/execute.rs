@@ -1,5 +1,6 @@
 //! Takes a prepared run through training to its final summary.
 
+use std::ffi::OsString;
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
@@ -8,8 +9,9 @@ use tokio::time::Instant;
 use windlass_common::exit::{Exit, FailureKind};
 use windlass_common::ids::ServerId;
 use windlass_common::plan::Plan;
-use windlass_common::records::{LauncherSummary, Summary};
+use windlass_common::records::{LauncherSummary, Machine, Summary};
 use windlass_transport::{Identity, Role};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::cpu_steal::Ticks;
 use super::finish;
@@ -22,7 +24,8 @@ use super::signals::Interrupts;
 use super::supervisor::{RunOutcome, Supervisor, until};
 use crate::config::{RunConfig, lower_lr_flag};
 use crate::error::{Failure, Outcome};
-use crate::evaluation::evaluator::EvalBackend;
+use crate::evaluation::evaluator::{EvalBackend, EvalTiming, OnAllCores};
+use crate::evaluation::scorer::all_cores;
 use crate::ui::shell;
 
 impl PreparedRun {
@@ -33,6 +36,7 @@ impl PreparedRun {
     pub(crate) async fn execute(self, interrupts: &mut Interrupts) -> Outcome<Summary> {
         let Self { planned, directory, config, options, programs, script, checkpoints, resumed, .. } = self;
         let (plan, ticks) = (&planned.plan, Ticks::now());
+        let script_hash = config.workload.script().and_then(hash_sources);
         finish::write_clients_file(&planned, &directory);
         let (node_spec, observer) = match &options.node {
             Some(node) => node.lead(plan, &directory)?,
@@ -40,6 +44,9 @@ impl PreparedRun {
         };
         let backend: Option<Arc<dyn EvalBackend>> = match &script {
             Some(script) => script.evaluator().map(|evaluator| Arc::new(evaluator) as _),
+            None if options.evaluation == EvalTiming::Deferred => {
+                planned.scorer.clone().map(|scorer| Arc::new(OnAllCores(scorer)) as _)
+            }
             None => planned.scorer.clone().map(|scorer| scorer as _),
         };
         let processes = Processes::new(node_spec, &directory, programs, script, checkpoints, &options)?;
@@ -54,9 +61,19 @@ impl PreparedRun {
         if let Some(node) = options.node.as_ref().filter(|_| supervisor.has_reached_target()) {
             node.announce_target(&directory)?;
         }
-        let outcome = supervisor.shut_down(interrupts).await;
+        supervisor.shut_down(interrupts).await;
+        let stolen_cpu_share = ticks.and_then(|before| Ticks::now()?.stolen_fraction_since(before));
+        let result = match result {
+            Err(failure) if failure.exit == Exit::Interrupted => Err(failure),
+            result => supervisor.evaluate_deferred(interrupts).await.and(result),
+        };
+        let outcome = supervisor.into_outcome();
         let measured = LauncherSummary {
-            stolen_cpu_share: ticks.and_then(|before| Ticks::now()?.stolen_fraction_since(before)),
+            stolen_cpu_share,
+            machine: options.node.is_none().then(this_machine),
+            command: config.workload.command(),
+            script_hash,
+            init_from: config.init_from.as_ref().map(|path| path.display().to_string()),
             restarts: outcome.restarts.of_workers(plan.cluster.workers),
             restarts_servers: outcome.restarts.of_servers(plan.cluster.servers),
             evaluations: outcome.evaluations.clone(),
@@ -75,6 +92,22 @@ impl PreparedRun {
             })
             .await
     }
+}
+
+/// Hashes the source files that a command names. Its other files may be outputs, which change with every run.
+fn hash_sources(command: &[OsString]) -> Option<String> {
+    let is_source = |path: &&Path| path.extension().is_some_and(|ending| ending == "py" || ending == "sh");
+    let sources = command.iter().map(Path::new).filter(is_source).filter_map(|path| std::fs::read(path).ok());
+    let sources = Vec::from_iter(sources);
+    (!sources.is_empty()).then(|| format!("{:016x}", xxh3_64(&sources.concat())))
+}
+
+/// The CPU has its name where Linux reports it, and that of its architecture elsewhere.
+fn this_machine() -> Machine {
+    let info = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let model = info.lines().find_map(|line| line.strip_prefix("model name")?.split_once(':'));
+    let cpu = model.map_or(std::env::consts::ARCH, |(_, name)| name.trim()).to_owned();
+    Machine { cpu, cores: all_cores() as u32 }
 }
 
 /// All processes of a run on this machine, and the identity that observes it.

@@ -97,7 +97,7 @@ async fn set_up(
     }
     let mut script = None;
     if let Some(command) = config.workload.script() {
-        let workers = script.insert(ScriptWorkers::new(command, &plan, directory, Some(node))?);
+        let workers = script.insert(ScriptWorkers::new(command, &plan, directory, Some(node), None)?);
         // Without the plan, only the size of the model tells whether this rank hosts a server.
         let may_host_server = config.specified_servers().is_none() && node.rank.rank < plan.cluster.servers;
         if may_host_server && !node.shares_directory() {

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use super::rendezvous::Node;
 use crate::args::TrainFlags;
 use crate::config::Planned;
+use crate::evaluation::evaluator::EvalTiming;
 
 /// Where a run starts from.
 #[derive(Debug)]
@@ -30,6 +31,7 @@ pub(crate) struct LaunchOptions {
     /// The test accuracy at which the run stops.
     pub(crate) target: Option<f64>,
     pub(crate) time_limit: Option<Duration>,
+    pub(crate) evaluation: EvalTiming,
     pub(crate) quiet: bool,
     /// Whether to print each evaluation as a line of JSON.
     pub(crate) json: bool,
@@ -39,6 +41,8 @@ pub(crate) struct LaunchOptions {
     pub(crate) node: Option<Node>,
     /// The file to which a script's processes append the paths of the user's modules that they import.
     pub(crate) modules_file: Option<PathBuf>,
+    /// As [`RunConfig::client_updates`](crate::config::RunConfig::client_updates).
+    pub(crate) client_updates: Option<u64>,
 }
 
 impl LaunchOptions {
@@ -50,11 +54,13 @@ impl LaunchOptions {
             connect_timeout_s: flags.connect_timeout,
             target: flags.target,
             time_limit: None,
+            evaluation: EvalTiming::Live,
             quiet: flags.quiet,
             json: flags.json,
             started,
             node: None,
             modules_file: None,
+            client_updates: None,
         }
     }
 

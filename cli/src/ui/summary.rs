@@ -30,9 +30,9 @@ pub(crate) fn overrun_warning(summary: &Summary) -> Option<String> {
     ))
 }
 
-/// The main results of a run, as a table.
-pub(crate) fn format_summary(summary: &Summary) -> String {
-    let rows = [quality(summary), work(summary), traffic(summary), efficiency(summary)];
+/// The main results of a run, as a table. `is_validated` says that it was evaluated on a validation set.
+pub(crate) fn format_summary(summary: &Summary, is_validated: bool) -> String {
+    let rows = [quality(summary, is_validated), work(summary), traffic(summary), efficiency(summary)];
     let row = |(label, value): (&str, Option<String>)| Some(format!("  {label:<22} {}\n", value?));
     rows.into_iter().flatten().filter_map(row).collect()
 }
@@ -40,7 +40,7 @@ pub(crate) fn format_summary(summary: &Summary) -> String {
 /// Labels with their values. A row without a value is omitted.
 type Rows = Vec<(&'static str, Option<String>)>;
 
-fn quality(summary: &Summary) -> Rows {
+fn quality(summary: &Summary, is_validated: bool) -> Rows {
     let launcher = &summary.launcher;
     let clients = launcher.client_accuracy_spread.map(|spread| {
         let [mean, worst, best] = [spread.mean, spread.worst_tenth, spread.best_tenth].map(percent);
@@ -52,8 +52,14 @@ fn quality(summary: &Summary) -> Rows {
         ..last.metrics.clone()
     });
     vec![
-        ("test accuracy", launcher.test_accuracy.map(percent)),
-        ("test loss", launcher.test_loss.map(|loss| format!("{loss:.4}"))),
+        (
+            if is_validated { "validation accuracy" } else { "test accuracy" },
+            launcher.test_accuracy.map(percent),
+        ),
+        (
+            if is_validated { "validation loss" } else { "test loss" },
+            launcher.test_loss.map(|loss| format!("{loss:.4}")),
+        ),
         ("other test metrics", custom.map(|custom| format_metrics(&custom)).filter(|text| !text.is_empty())),
         ("client accuracy", clients),
     ]
@@ -157,7 +163,7 @@ mod tests {
     fn the_table_has_only_the_rows_that_apply() {
         let text = r#"{"steps": 1875, "steps_per_s": 150.25, "idle_share": [0.25, null], "staleness_mean": 1.5,
             "staleness_p95": 3, "wire_bytes_up": 7000000, "test_accuracy": 0.975, "restarts": [0, 1], "restarts_servers": [0]}"#;
-        let table = format_summary(&serde_json::from_str(text).unwrap());
+        let table = format_summary(&serde_json::from_str(text).unwrap(), false);
         for part in [
             "97.50%",
             "1,875 (150.2/s)",
@@ -192,7 +198,8 @@ mod tests {
             ..Summary::default()
         };
         assert!(
-            format_summary(&with(980)).contains("1 of 50 steps") && overrun_warning(&with(980)).is_none()
+            format_summary(&with(980), false).contains("1 of 50 steps")
+                && overrun_warning(&with(980)).is_none()
         );
         assert!(overrun_warning(&with(120_000)).unwrap().starts_with("steps took 12% longer"));
     }

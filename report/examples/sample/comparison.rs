@@ -2,7 +2,7 @@
 
 use super::{
     Baseline, ClientContribution, Comparison, Cost, ModeResult, Outcome, Point, RateChoice, RunResult,
-    crossing,
+    Setting, SettingKind, Sweep, crossing,
 };
 
 /// How a made-up mode behaves.
@@ -53,7 +53,14 @@ pub(crate) fn comparison(modes: usize, seeds: u64) -> Comparison {
         name: manner.name.to_owned(),
         rate: manner.rate,
         rate_was_chosen: manner.rate_was_chosen,
+        batch_size: Some(64),
+        workers: 4,
+        servers: 2,
+        settings: [("workers", "4", SettingKind::Cluster), ("batch-size", "64", SettingKind::Training)]
+            .map(|(name, value, kind)| Setting { name: name.into(), value: value.into(), kind })
+            .into(),
         runs: seeds.iter().map(|seed| run(manner, *seed)).collect(),
+        ..ModeResult::default()
     };
     Comparison {
         title: "Training modes on MNIST with slow workers".to_owned(),
@@ -84,8 +91,32 @@ pub(crate) fn comparison(modes: usize, seeds: u64) -> Comparison {
         baselines: baselines(),
         class_counts: class_counts(),
         unused_examples: 37,
-        warnings: Vec::new(),
+        budget_examples: Some(480_000),
+        ..Comparison::default()
     }
+}
+
+/// Sync and async with these numbers of workers. The throughput of async grows linearly, and that of sync with the
+/// square root.
+pub(crate) fn sweep(workers: &[u64], seeds: u64) -> Comparison {
+    let all = comparison(5, seeds);
+    let mut modes = Vec::new();
+    for (&count, (index, exponent)) in workers.iter().flat_map(|count| [(count, (0, 0.5)), (count, (4, 1.0))])
+    {
+        let mut mode =
+            ModeResult { workers: count, sweep_value: Some(count.to_string()), ..all.modes[index].clone() };
+        set(&mut mode, "workers", &count.to_string(), SettingKind::Cluster);
+        mode.runs.iter_mut().for_each(|run| run.examples_per_s = 1000.0 * (count as f64).powf(exponent));
+        modes.push(mode);
+    }
+    let sweep = Some(Sweep { flag: "workers".into(), values: workers.iter().map(u64::to_string).collect() });
+    Comparison { sweep, modes, baselines: Vec::new(), ..all }
+}
+
+/// Adds a setting to a row, or replaces it.
+pub(crate) fn set(mode: &mut ModeResult, name: &str, value: &str, kind: SettingKind) {
+    mode.settings.retain(|setting| setting.name != name);
+    mode.settings.push(Setting { name: name.into(), value: value.into(), kind });
 }
 
 fn run(manner: &Manner, seed: u64) -> RunResult {
@@ -106,10 +137,11 @@ fn run(manner: &Manner, seed: u64) -> RunResult {
             steps: if manner.staleness == 0.0 { pushes / 4 } else { pushes },
             pushes,
             gradient_evaluations: examples,
-            payload_bytes_up: payload,
-            payload_bytes_down: payload + PAYLOAD_BYTES * 4,
-            wire_bytes_up: payload / 100 * 104 + 9000,
-            wire_bytes_down: payload / 100 * 105 + PAYLOAD_BYTES * 4,
+            payload_bytes_up: Some(payload),
+            payload_bytes_down: Some(payload + PAYLOAD_BYTES * 4),
+            wire_bytes_up: Some(payload / 100 * 104 + 9000),
+            wire_bytes_down: Some(payload / 100 * 105 + PAYLOAD_BYTES * 4),
+            separate_client_bytes: manner.is_federated.then_some(2 * payload),
             accuracy,
             loss: 2.0 * (1.0 - accuracy),
         }
@@ -121,7 +153,8 @@ fn run(manner: &Manner, seed: u64) -> RunResult {
     RunResult {
         seed,
         outcome: Outcome::Completed,
-        at_target: crossing(&curve, TARGET),
+        at_target: crossing(&curve, TARGET).map(|crossing| crossing.cost),
+        examples_per_s: speed,
         at_end: curve.last().map(Cost::from),
         best_accuracy: curve.iter().map(|point| point.accuracy).fold(0.0, f64::max),
         staleness_mean: manner.staleness * (1.0 + 0.1 * noise.centred()),
@@ -133,6 +166,7 @@ fn run(manner: &Manner, seed: u64) -> RunResult {
         examples_late: pushes_late * manner.examples_per_push,
         client_contributions: (0..clients).map(|client| contribution(manner, client, &mut noise)).collect(),
         curve,
+        ..RunResult::default()
     }
 }
 

@@ -4,7 +4,7 @@ use super::axis::{Axis, Scale};
 use super::canvas::{Anchor, Canvas, Drawing, Figure, axis_below, axis_left, line, text};
 use super::escape::px;
 use super::key::{colour, dash, entry, line_entry, marker};
-use crate::data::{Comparison, Measure, Outcome, Point};
+use crate::data::{Comparison, Cost, Measure, Outcome, Point};
 use crate::format::{byte_tick, count_tick, level, percent, short};
 use crate::series::{Series, missing};
 use crate::statistics::mean_curve;
@@ -21,9 +21,11 @@ pub(crate) enum Spent {
 impl Spent {
     fn words(self) -> (&'static str, &'static str, &'static str) {
         match self {
-            Self::Time => {
-                ("time", "time since the first step (s)", "Curves further left train faster on this machine.")
-            }
+            Self::Time => (
+                "time",
+                "time since all workers were ready (s)",
+                "Curves further left train faster on this machine.",
+            ),
             Self::WireBytes => (
                 "network traffic",
                 "upload and download (log scale)",
@@ -40,7 +42,7 @@ impl Spent {
     fn of(self, point: &Point) -> f64 {
         match self {
             Self::Time => point.seconds,
-            Self::WireBytes => point.wire_bytes_up as f64 + point.wire_bytes_down as f64,
+            Self::WireBytes => Cost::from(point).wire_bytes(),
             Self::GradientEvaluations => point.gradient_evaluations as f64,
         }
     }
@@ -106,8 +108,12 @@ pub(crate) fn accuracy(comparison: &Comparison, all: &[Series], spent: Spent) ->
         ""
     });
     let is_empty = |lines: &&Lines| lines.runs.iter().all(|(curve, _)| curve.is_empty());
-    caption
-        .push_str(&missing("there are no evaluations", lines.iter().filter(is_empty).map(|lines| lines.one)));
+    let why = if spent == Spent::WireBytes {
+        "no evaluation has recorded traffic"
+    } else {
+        "there are no evaluations"
+    };
+    caption.push_str(&missing(why, lines.iter().filter(is_empty).map(|lines| lines.one)));
     let draw = |canvas: &Canvas| drawing(canvas, comparison, &lines, spent, name, ends);
     Some(Figure::new(&title, legend, caption, draw))
 }
@@ -205,11 +211,11 @@ fn drawing(
     let (_, y_high) = ends(&mut all.iter().map(|at| at.1).chain(extra.map(|share| share * 100.0)));
     let x = Axis::new(spent.scale(), x_low, x_high, left, right);
     let y_name = match Measure::of(comparison) {
-        Measure::Accuracy => "test accuracy (%)",
-        Measure::Loss => "test loss",
+        Measure::Accuracy => format!("{} accuracy (%)", comparison.evaluated_on.word()),
+        Measure::Loss => format!("{} loss", comparison.evaluated_on.word()),
     };
     let y = Axis::round(low, high.unwrap_or(y_high), canvas.pick(8, 6), bottom, top);
-    let mut body = axis_left(&y, canvas.pick(8, 6), short, left, right, y_name);
+    let mut body = axis_left(&y, canvas.pick(8, 6), short, left, right, &y_name);
     body.push_str(&axis_below(&x, canvas.pick(7, 4), spent.tick(), top, bottom, name));
     let labels = references(canvas, comparison, &y, (left, right), &mut body);
     // A drawing within the drawing cuts off what lies outside the axes.

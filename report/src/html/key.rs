@@ -41,8 +41,8 @@ pub(crate) fn nth_dash(index: usize) -> String {
 
 /// The marker of a row, `radius` wide to each side.
 pub(crate) fn marker(one: &Series, x: f64, y: f64, radius: f64) -> String {
-    // A rate of a mode's own, and the names from the seventh on, have hollow markers.
-    let is_hollow = one.mode.rate_was_chosen != ((one.colour / 6) % 2 == 1);
+    // A learning rate that was set by hand for this row, and the names from the seventh on, have hollow markers.
+    let is_hollow = (one.mode.rate_was_chosen && one.mode.tuning.is_none()) != ((one.colour / 6) % 2 == 1);
     let class = if is_hollow { "hollow" } else { "fill" };
     let (left, right, top, bottom) = (px(x - radius), px(x + radius), px(y - radius), px(y + radius));
     let (x, y, radius) = (px(x), px(y), px(radius));
@@ -59,6 +59,11 @@ pub(crate) fn marker(one: &Series, x: f64, y: f64, radius: f64) -> String {
 
 /// The legend entry of a row: its line and marker.
 pub(crate) fn line_entry(one: &Series) -> String {
+    named_line_entry(one, &one.label)
+}
+
+/// The same, under another name.
+pub(crate) fn named_line_entry(one: &Series, name: &str) -> String {
     entry(
         &format!(
             "<g class=\"{}\"><path class=\"mean\"{} d=\"M1 7H39\"/>{}</g>",
@@ -67,7 +72,7 @@ pub(crate) fn line_entry(one: &Series) -> String {
             marker(one, 20.0, 7.0, 4.0)
         ),
         40,
-        &one.label,
+        name,
         "",
     )
 }

@@ -8,9 +8,12 @@ mod curves;
 mod escape;
 pub(crate) mod heat;
 pub(crate) mod key;
+mod sweeps;
 
+use crate::conclusion::conclusion;
 use crate::data::Comparison;
 use crate::series::{Series, series};
+use crate::sweep::parts;
 use crate::table::{Align, Table};
 use crate::tables::tables;
 use crate::words::{facts, findings};
@@ -45,27 +48,25 @@ pub fn html(comparison: &Comparison) -> String {
         escape(&comparison.title),
         regular_rules()
     );
-    for warning in &comparison.warnings {
-        page.push_str(&format!("<p class=\"alert\" role=\"note\"><b>Warning:</b> {}</p>\n", escape(warning)));
-    }
-    let findings: String =
-        findings(comparison).iter().map(|finding| format!("<li>{}</li>\n", escape(finding))).collect();
-    page.push_str(&format!("<ul class=\"findings\">\n{findings}</ul>\n<h2>Setup</h2>\n<dl>\n"));
-    for (name, value) in facts(comparison) {
-        page.push_str(&format!("<dt>{}</dt><dd>{}</dd>\n", escape(name), escape(&value)));
-    }
-    page.push_str(&format!("</dl>\n<pre>{}</pre>\n<h2>Results</h2>\n", escape(&comparison.command)));
+    let figures = figures(comparison, &all);
+    page.push_str(&summary(comparison, figures.first()));
+    page.push_str("<h2>Results</h2>\n");
     for (i, table) in tables(comparison).iter().enumerate() {
         page.push_str(&table_html(table, i + 1, &all));
     }
-    let figures = figures(comparison, &all);
-    if !figures.is_empty() {
-        page.push_str("<h2>Figures</h2>\n<div class=\"figures\">\n");
-        for (i, figure) in figures.iter().enumerate() {
+    page.push_str(&list(&findings(comparison)));
+    if figures.len() > 1 {
+        page.push_str("<h2>More figures</h2>\n<div class=\"figures\">\n");
+        for (i, figure) in figures.iter().enumerate().skip(1) {
             page.push_str(&figure.html(Some(i + 1)));
         }
         page.push_str("</div>\n");
     }
+    page.push_str("<h2>Setup</h2>\n<dl>\n");
+    for (name, value) in facts(comparison) {
+        page.push_str(&format!("<dt>{}</dt><dd>{}</dd>\n", escape(name), escape(&value)));
+    }
+    page.push_str(&format!("</dl>\n<pre>{}</pre>\n", escape(&comparison.command)));
     page.push_str(
         "<footer>Byte units are decimal (1 MB is one million bytes). Traffic is UDP payload, including QUIC and \
          Windlass overhead. Payload counts only gradients, updates and parameters. An example counts each time that \
@@ -74,7 +75,42 @@ pub fn html(comparison: &Comparison) -> String {
     page
 }
 
+/// The first screen: the conclusion, the main figure and the warnings.
+fn summary(comparison: &Comparison, figure: Option<&Figure>) -> String {
+    let warning =
+        |text: &String| format!("<p class=\"alert\" role=\"note\"><b>Warning:</b> {}</p>\n", with_code(text));
+    format!(
+        "<section class=\"summary\">\n{}{}<div class=\"alerts\">\n{}</div>\n</section>\n",
+        list(&conclusion(comparison)),
+        figure.map(|figure| figure.html(Some(1))).unwrap_or_default(),
+        comparison.warnings.iter().map(warning).collect::<String>()
+    )
+}
+
+/// Escapes a message, and marks what it has between backticks as code.
+fn with_code(message: &str) -> String {
+    let count = message.matches('`').count();
+    let mark = |(index, part): (usize, &str)| match index % 2 == 1 && index < count {
+        true => format!("<code>{}</code>", escape(part)),
+        false => escape(part),
+    };
+    message.split('`').enumerate().map(mark).collect()
+}
+
+fn list(sentences: &[String]) -> String {
+    let items: String = sentences.iter().map(|sentence| format!("<li>{}</li>\n", escape(sentence))).collect();
+    format!("<ul class=\"findings\">\n{items}</ul>\n")
+}
+
+/// All figures, with the main one first.
 fn figures(comparison: &Comparison, all: &[Series]) -> Vec<Figure> {
+    if let Some(sweep) = &comparison.sweep {
+        let curves = parts(comparison).into_iter().filter_map(|(value, part)| {
+            let figure = curves::accuracy(&part, &series(&part), Spent::Time)?;
+            Some(Figure { title: format!("{} at {}={}", figure.title, sweep.flag, value?), ..figure })
+        });
+        return sweeps::figures(comparison, sweep, all).into_iter().chain(curves).collect();
+    }
     let curve = |spent| curves::accuracy(comparison, all, spent);
     let figures = [
         curve(Spent::Time),
@@ -104,7 +140,7 @@ fn table_html(table: &Table, number: usize, all: &[Series]) -> String {
     };
     let heads =
         table.columns.iter().enumerate().map(|(i, column)| {
-            format!("<th scope=\"col\"{}>{}</th>", classes(i, true), escape(column.heading))
+            format!("<th scope=\"col\"{}>{}</th>", classes(i, true), escape(&column.heading))
         });
     let mut html = format!(
         "<section class=\"table\">\n<h3>Table {number}. {}</h3>\n<div class=\"scroll\" tabindex=\"0\">\n\
@@ -127,8 +163,10 @@ fn table_html(table: &Table, number: usize, all: &[Series]) -> String {
     for note in &table.notes {
         html.push_str(&format!("<p class=\"note\">{}</p>\n", escape(note)));
     }
-    let left_out: Vec<&str> =
-        (0..table.columns.len()).filter(|i| is_left_out(*i)).map(|i| table.columns[i].heading).collect();
+    let left_out: Vec<&str> = (0..table.columns.len())
+        .filter(|i| is_left_out(*i))
+        .map(|i| table.columns[i].heading.as_str())
+        .collect();
     if !left_out.is_empty() {
         let words = escape(&left_out.join(", "));
         html.push_str(&format!("<p class=\"note print-only\">Omitted in print: {words}.</p>\n"));

@@ -40,6 +40,23 @@ fn one_to_twelve_modes_can_be_drawn() {
 }
 
 #[test]
+fn a_sweep_has_figures_over_its_values_and_curves_for_each() {
+    let mut comparison = sample::sweep(&[1, 2, 8], 3);
+    comparison.modes[1].runs[0].at_target = None;
+    let page = html(&comparison);
+    check(&page);
+    for title in
+        ["Time to 97% vs. workers", "Throughput vs.", "Speedup vs.", "Efficiency vs.", "time at workers=8"]
+    {
+        assert!(page.contains(title), "{title}");
+    }
+    assert!(page.contains("no result: async at workers=1."));
+    comparison.sweep.as_mut().unwrap().flag = "<script>".into();
+    check(&html(&comparison));
+    assert!(!html(&comparison).contains("Speedup vs."));
+}
+
+#[test]
 fn every_text_is_escaped() {
     let mut comparison = sample::comparison(8, 1);
     let evil = "<script>alert('&\"')</script>".to_owned();
@@ -91,7 +108,7 @@ fn a_mode_that_cannot_be_drawn_is_named() {
     run.curve.clear();
     let page = html(&comparison);
     check(&page);
-    assert_eq!(page.matches("Not shown because there are no evaluations: sync:backup=1.").count(), 3);
+    assert_eq!(page.matches("Not shown because there are no evaluations: sync:backup=1.").count(), 2);
     assert_eq!(page.matches("no completed run measured it: sync:backup=1.").count(), 2);
 }
 

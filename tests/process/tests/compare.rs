@@ -60,7 +60,7 @@ fn a_comparison_is_complete_and_repeats_no_run() {
     let folder = tempfile::tempdir().unwrap();
     let out = folder.path().join("out");
     let modes = format!(
-        "--modes sync,async,fedavg,fedbuff:2 {SMALL} --epochs 0.5 --partition shards:2 --target 0.5 --seeds"
+        "--modes sync,async,fedavg,fedbuff:2 {SMALL} --epochs 1 --partition shards:2 --target 0.5 --seeds"
     );
     let first = compare(&format!("{modes} 2"), &out);
     for name in ["report.html", "report.json", "report.csv", "curves.csv"] {
@@ -97,7 +97,7 @@ fn a_comparison_is_complete_and_repeats_no_run() {
     assert_eq!(rows(&report(&out)).len(), 12);
 
     // Other settings get runs of their own, and the earlier ones remain available.
-    let other = compare(&format!("{} 1", modes.replace("--epochs 0.5", "--epochs 0.2")), &out);
+    let other = compare(&format!("{} 1", modes.replace("--epochs 1", "--epochs 0.8")), &out);
     assert!(!other.stderr.contains("(cached)") && out.join("runs/sync-0.1-1.2/model.safetensors").exists());
     let last = written(&out.join("runs"));
     assert!(after.iter().all(|(file, time)| last[file] == *time), "finished runs are untouched");
@@ -159,12 +159,11 @@ fn each_mode_chooses_its_rate_from_a_grid() {
         let line = ended.stderr.lines().find_map(|line| line.strip_prefix(&head)).unwrap();
         line.trim_end_matches('%').parse().unwrap()
     };
-    let best =
-        tried.iter().copied().max_by(|&a, &b| score(a).total_cmp(&score(b)).then(b.total_cmp(&a))).unwrap();
+    let highest = tried.iter().map(|&lr| score(lr)).fold(0.0, f64::max);
     let modes = found["modes"].as_array().unwrap();
     let rates: Vec<_> =
         modes.iter().map(|m| (m["rate"].as_f64().unwrap(), m["rate_was_chosen"] == true)).collect();
-    assert_eq!(rates, [(0.1, false), (best, true)], "{}", ended.stderr);
+    assert!(matches!(rates[..], [(lr, true)] if score(lr) == highest), "{rates:?}\n{}", ended.stderr);
 }
 
 #[test]
@@ -196,7 +195,6 @@ fn an_interrupted_comparison_leaves_nothing_behind_and_goes_on() {
     assert_eq!(outcomes, ["sync", "async"].map(|name| (name.to_owned(), Value::from("completed"))));
 }
 
-/// They take as long as the runs, and no child is there that could be ended.
 #[test]
 fn baselines_can_be_interrupted() {
     let folder = tempfile::tempdir().unwrap();

@@ -1,29 +1,27 @@
-//! Trains the baselines of a comparison: sequential SGD on the pooled data, and each client alone.
-
-use std::path::Path;
-use std::sync::Arc;
+//! Trains the baselines of a comparison with its budget: one worker on the pooled data, and each client alone.
 
 use serde::{Deserialize, Serialize};
 use windlass_common::exit::Exit;
 use windlass_common::ids::ClientId;
 use windlass_common::plan::{LocalWork, Plan};
-use windlass_report::Baseline;
-use windlass_worker::data::{Dataset, Owned};
+use windlass_report::format::short;
+use windlass_report::{Baseline, Outcome as RunStatus};
+use windlass_worker::data::Owned;
 use windlass_worker::emulation::Emulation;
 use windlass_worker::federated::LocalTraining;
-use windlass_worker::models::{Model, by_name};
+use windlass_worker::models::by_name;
 
-use crate::config::Planned;
-use crate::error::{OrExit, Outcome};
+use super::setup::{RunName, Setup};
+use crate::error::{Failure, OrExit, Outcome};
+use crate::evaluation::dataset;
 use crate::evaluation::scorer::{Scorer, all_cores, in_parallel};
+use crate::launcher::experiment::Experiment;
 use crate::launcher::signals::Interrupts;
+use crate::reporting::RunRecord;
 use crate::run_dir;
-use crate::ui::format::counted;
 use crate::ui::remark;
 
 const CACHE_FILE: &str = "baselines.json";
-/// The batch size of SGD on the pooled data.
-const POOLED_BATCH_SIZE: u32 = 64;
 
 /// Baselines, with the settings that they depend on.
 #[derive(Serialize, Deserialize)]
@@ -33,138 +31,122 @@ struct Cached {
     baselines: Vec<Baseline>,
 }
 
-/// The baselines for a built-in model, from the cache in `out` if possible. A script has none here.
-pub(super) async fn load_or_train(
-    planned: &Planned,
-    lr: f64,
-    out: &Path,
-    interrupts: &mut Interrupts,
-) -> Outcome<Vec<Baseline>> {
-    let Some(scorer) = &planned.scorer else { return Ok(Vec::new()) };
-    let (plan, scorer) = (planned.plan.clone(), Arc::clone(scorer));
-    let key = (&plan.model, &plan.data, &plan.clients, plan.seed, plan.training.passes, lr);
-    let key = serde_json::to_string(&key).or_exit(Exit::System)?;
-    let cached =
-        std::fs::read_to_string(out.join(CACHE_FILE)).ok().and_then(|text| serde_json::from_str(&text).ok());
+/// The run on the pooled data, if the comparison has baselines. A script's baseline is a row instead.
+pub(super) fn pooled(setup: &Setup) -> Outcome<Option<Experiment>> {
+    let group = &setup.groups[0];
+    if !setup.has_baselines() || group.conditions.workload.script().is_some() {
+        return Ok(None);
+    }
+    let name = RunName { head: "pooled".into(), ..RunName::default() };
+    Ok(Some(setup.experiment(
+        group.conditions.baseline(group.clients)?,
+        "baselines",
+        &name,
+        setup.seeds()[0],
+    )))
+}
+
+/// Trains the baselines with the first seed, unless the output directory has them.
+pub(super) async fn train(setup: &Setup, interrupts: &mut Interrupts) -> Outcome<Vec<Baseline>> {
+    let Some(experiment) = pooled(setup)? else { return Ok(Vec::new()) };
+    remark("baseline: one worker on the pooled data");
+    let ended = experiment.run(interrupts).await?;
+    let record = RunRecord::read(&ended.directory)?;
+    if ended.status != RunStatus::Completed {
+        let log = ended.directory.join(run_dir::LOGS);
+        return Err(Failure::new(
+            Exit::Run,
+            format!("the run on the pooled data did not complete (see {})", log.display()),
+        ));
+    }
+    let key = record.plan.to_text();
+    let cached = std::fs::read_to_string(setup.out.join(CACHE_FILE))
+        .ok()
+        .and_then(|text| serde_json::from_str(&text).ok());
     if let Some(Cached { baselines, .. }) = cached.filter(|cached: &Cached| cached.key == key) {
         return Ok(baselines);
     }
-    let cached = Cached { key, baselines: interrupts.run_blocking(move || train(&plan, &scorer, lr)).await? };
-    run_dir::write_whole(out, CACHE_FILE, &serde_json::to_string_pretty(&cached).or_exit(Exit::System)?)?;
+    let mut baselines = vec![of_pooled(&record)];
+    if record.plan.clients.count > 1 {
+        remark(&format!("baseline: {} clients alone", record.plan.clients.count));
+        baselines.extend(interrupts.run_blocking(move || clients_alone(&record.plan)).await?);
+    }
+    let cached = Cached { key, baselines };
+    run_dir::write_whole(
+        &setup.out,
+        CACHE_FILE,
+        &serde_json::to_string_pretty(&cached).or_exit(Exit::System)?,
+    )?;
     Ok(cached.baselines)
 }
 
-fn train(plan: &Plan, scorer: &Scorer, lr: f64) -> Outcome<Vec<Baseline>> {
-    let (epochs, clients) = (plan.training.passes.ceil().max(1.0) as u32, scorer.clients().len());
-    remark("baseline: pooled sequential SGD");
-    let mut baselines = vec![pooled(plan, scorer, epochs, lr)?];
-    if clients > 1 {
-        remark(&format!("baseline: {clients} clients alone"));
-        let accuracies = clients_alone(plan, scorer, epochs, lr)?;
-        let baseline = |name: &str, accuracy, who: &str| {
-            let note =
-                format!("{who} its own data only, batch size 10, lr {lr}, {}", counted(epochs, "epoch"));
-            Baseline { name: name.into(), accuracy, curve: Vec::new(), note }
-        };
-        let mean = accuracies.iter().sum::<f64>() / clients as f64;
-        baselines.push(baseline("one client alone", accuracies[0], "client 0, on"));
-        baselines.push(baseline("mean of clients alone", mean, &format!("{clients} clients, each on")));
-    }
-    Ok(baselines)
-}
-
-fn pooled(plan: &Plan, scorer: &Scorer, epochs: u32, lr: f64) -> Outcome<Baseline> {
-    let examples = scorer.clients().concat();
-    let examples_per_epoch = examples.len() as u64;
-    let data = Owned::new(scaled_training_set(plan, scorer), vec![examples], plan.seed, 0.0);
-    let work = LocalWork { batch: Some(POOLED_BATCH_SIZE), rate: lr, ..LocalWork::default() };
-    let mut trainer = Trainer::new(plan)?;
-    let mut curve = vec![(0, trainer.accuracy(scorer, all_cores())?)];
-    for epoch in 0..epochs {
-        trainer.train_epoch(&data, ClientId(0), epoch, &work)?;
-        curve.push((u64::from(epoch + 1) * examples_per_epoch, trainer.accuracy(scorer, all_cores())?));
-    }
-    Ok(Baseline {
+fn of_pooled(record: &RunRecord) -> Baseline {
+    let (plan, result) = (&record.plan, record.result(None, None));
+    Baseline {
         name: "pooled sequential SGD".into(),
-        accuracy: curve[epochs as usize].1,
-        curve,
-        note: format!(
-            "all data in one process, batch size {POOLED_BATCH_SIZE}, lr {lr}, {}",
-            counted(epochs, "epoch")
-        ),
-    })
+        accuracy: result.at_end.map_or(f64::NAN, |end| end.accuracy),
+        curve: result.curve.iter().map(|point| (point.gradient_evaluations, point.accuracy)).collect(),
+        note: note("all data on one worker", plan, plan.optimizer.name(), plan.schedule.rate),
+    }
 }
 
-/// The test accuracy of each client when it trains alone.
-fn clients_alone(plan: &Plan, scorer: &Scorer, epochs: u32, lr: f64) -> Outcome<Vec<f64>> {
-    let clients = scorer.clients();
-    let data = Owned::new(
-        scaled_training_set(plan, scorer),
-        clients.to_vec(),
-        plan.seed,
-        plan.clients.feature_noise,
-    );
-    let work = LocalWork { rate: lr, ..LocalWork::default() };
-    let train_client = |(): &mut (), client: usize| {
-        let mut trainer = Trainer::new(plan)?;
-        (0..epochs)
-            .try_for_each(|epoch| trainer.train_epoch(&data, ClientId(client as u32), epoch, &work))?;
-        trainer.accuracy(scorer, 1)
-    };
-    in_parallel(all_cores(), clients.len(), || Ok(()), train_client)
+fn note(data: &str, plan: &Plan, optimizer: &str, lr: f64) -> String {
+    let (batch, epochs) = (plan.training.batch, short(plan.training.passes));
+    let plural = if epochs == "1" { "" } else { "s" };
+    format!(
+        "{data}, {optimizer}, batch size {batch}, untuned lr {lr}, {epochs} epoch{plural}, seed {}",
+        plan.seed
+    )
 }
 
-fn scaled_training_set(plan: &Plan, scorer: &Scorer) -> Dataset {
+/// Each client trains with SGD for the plan's epochs on its own data, so together they use the budget.
+fn clients_alone(plan: &Plan) -> Outcome<[Baseline; 2]> {
+    let scorer = dataset::of_plan(plan, None)?;
     let mut train = scorer.train().clone();
-    if let Some(scale) = &plan.data.schema.scale {
-        train.apply(scale);
-    }
-    train
+    plan.data.schema.scale.iter().for_each(|scale| train.apply(scale));
+    let data = Owned::new(train, scorer.clients().to_vec(), plan.seed, plan.clients.feature_noise);
+    let lr = if plan.optimizer.name() == "sgd" { plan.schedule.rate } else { LocalWork::default().rate };
+    let train_client =
+        |(): &mut (), client: usize| train_alone(plan, &scorer, &data, ClientId(client as u32), lr);
+    let accuracies = in_parallel(all_cores(), scorer.clients().len(), || Ok(()), train_client)?;
+    let baseline = |name: &str, accuracy, data: &str| Baseline {
+        name: name.into(),
+        accuracy,
+        curve: Vec::new(),
+        note: note(data, plan, "sgd", lr),
+    };
+    let (count, sum) = (accuracies.len(), accuracies.iter().sum::<f64>());
+    Ok([
+        baseline("one client alone", accuracies[0], "client 0 on its own data"),
+        baseline(
+            "mean of clients alone",
+            sum / count as f64,
+            &format!("{count} clients, each on its own data"),
+        ),
+    ])
 }
 
-/// Trains the plan's model in this process.
-struct Trainer<'a> {
-    plan: &'a Plan,
-    model: Box<dyn Model>,
-    training: LocalTraining,
-    parameters: Vec<f32>,
-    /// The parameters before an epoch minus those after it.
-    delta: Vec<f32>,
-}
-
-impl<'a> Trainer<'a> {
-    fn new(plan: &'a Plan) -> Outcome<Self> {
-        let model = by_name(&plan.model.name).or_exit(Exit::Input)?;
-        let parameters = plan.layout().or_exit(Exit::Input)?.initial_values(plan.seed);
-        Ok(Self {
-            plan,
-            model,
-            training: LocalTraining::default(),
-            delta: vec![0.0; parameters.len()],
-            parameters,
-        })
-    }
-
-    fn train_epoch(&mut self, data: &Owned, client: ClientId, epoch: u32, work: &LocalWork) -> Outcome<()> {
-        let (key, emulation) = ((self.plan.seed, client, u64::from(epoch)), &mut Emulation::none());
-        let trained = self.training.train(
-            &mut *self.model,
-            data,
-            key,
-            work,
-            &self.parameters,
-            &mut self.delta,
-            emulation,
-        );
-        trained.or_exit(Exit::System)?;
-        self.parameters.iter_mut().zip(&self.delta).for_each(|(parameter, delta)| *parameter -= delta);
-        Ok(())
-    }
-
-    fn accuracy(&self, scorer: &Scorer, threads: usize) -> Outcome<f64> {
-        // The test set is unscaled, so the scale is folded into the first layer.
-        let mut parameters = self.parameters.clone();
-        self.plan.result_schema().finish(&self.plan.model.variables, &mut parameters);
-        Ok(scorer.score(&parameters, threads).or_exit(Exit::System)?.accuracy())
-    }
+/// The accuracy of one client's model.
+fn train_alone(plan: &Plan, scorer: &Scorer, data: &Owned, client: ClientId, lr: f64) -> Outcome<f64> {
+    let steps_per_epoch = data.of(client).len().div_ceil(plan.training.batch as usize);
+    let steps = ((steps_per_epoch as f64 * plan.training.passes).round() as u64).max(1);
+    let work =
+        LocalWork { steps: Some(steps), batch: Some(plan.training.batch), rate: lr, ..LocalWork::default() };
+    let mut model = by_name(&plan.model.name).or_exit(Exit::Input)?;
+    let mut parameters = plan.layout().or_exit(Exit::Input)?.initial_values(plan.seed);
+    let (mut delta, key) = (vec![0.0; parameters.len()], (plan.seed, client, 0));
+    let trained = LocalTraining::default().train(
+        &mut *model,
+        data,
+        key,
+        &work,
+        &parameters,
+        &mut delta,
+        &mut Emulation::none(),
+    );
+    trained.or_exit(Exit::System)?;
+    parameters.iter_mut().zip(&delta).for_each(|(parameter, delta)| *parameter -= delta);
+    // The test set is unscaled, so the scale is folded into the first layer.
+    plan.result_schema().finish(&plan.model.variables, &mut parameters);
+    Ok(scorer.score(&parameters, 1).or_exit(Exit::System)?.accuracy())
 }

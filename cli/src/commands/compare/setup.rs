@@ -1,85 +1,62 @@
 //! Turns the flags of `windlass compare` into experiments.
 
-use std::fmt;
 use std::path::PathBuf;
 
-use crate::args::{CompareFlags, Given, LearningRate, ModeName, ModeSpec};
-use crate::config::{RunConfig, Workload, check_comparison, script_name};
+use windlass_report::Sweep;
+
+use crate::args::{CompareFlags, Given, ModeSpec};
+use crate::config::{Conditions, RunConfig, script_name};
 use crate::error::{Failure, Outcome};
 use crate::launcher::experiment::Experiment;
 use crate::run_dir::RUNS;
 
-/// The default learning rate of all modes.
-const LR: f64 = 0.1;
-/// The default number of clients, if any mode is federated.
-const CLIENTS: u32 = 100;
-const EVALUATIONS_PER_EPOCH: u64 = 10;
-
 /// The checked settings of a comparison.
 pub(super) struct Setup {
-    /// The flags, with the defaults that depend on the workload and the modes filled in.
     pub(super) flags: CompareFlags,
-    given: Given,
-    pub(super) workload: Workload,
     pub(super) out: PathBuf,
-    /// The learning rate at which every mode runs.
-    pub(super) common_lr: f64,
+    /// One for each value of `--vary`, or else a single one.
+    pub(super) groups: Vec<Group>,
 }
 
-/// A row of the report: a mode at a learning rate, run once with each seed.
-#[derive(Clone, Copy)]
-pub(super) struct Row {
-    pub(super) mode: ModeSpec,
-    pub(super) lr: f64,
-    pub(super) kind: RowKind,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum RowKind {
-    CommonLr,
-    /// The learning rate is from `--lr auto` or `--mode-lrs`.
-    TunedLr,
-    /// The baseline of a script.
-    SingleWorker,
-}
-
-impl fmt::Display for Row {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.kind == RowKind::SingleWorker { f.write_str("one worker alone") } else { self.mode.fmt(f) }
-    }
+/// The modes that run under the same conditions.
+pub(super) struct Group {
+    pub(super) sweep_value: Option<String>,
+    pub(super) conditions: Conditions,
+    /// The size of a built-in model's training set, and the number of its clients.
+    pub(super) examples: u64,
+    pub(super) clients: u32,
 }
 
 impl Setup {
-    /// Checks the flags for every mode, so that no mistake shows only after the first runs.
-    pub(super) fn new(mut flags: CompareFlags, given: Given) -> Outcome<Self> {
-        let is_script = !flags.training.command.is_empty();
-        if is_script && !given.has("modes") {
-            // Few scripts are written for federated clients.
-            flags.modes.retain(|mode| !mode.name.is_federated());
+    /// Checks the flags and the data for every run, so that no mistake shows only after the first ones. This loads
+    /// the data of a built-in model.
+    pub(super) fn new(flags: CompareFlags, given: &Given) -> Outcome<Self> {
+        let varied: Vec<Option<(&str, &str)>> = match &flags.vary {
+            Some(vary) => {
+                vary.values.iter().map(|value| Some((vary.flag.as_str(), value.as_str()))).collect()
+            }
+            None => vec![None],
+        };
+        let mut groups = Vec::new();
+        for varied in varied {
+            let conditions = Conditions::new(&flags, given, varied)?;
+            let sweep_value = varied.map(|(_, value)| value.to_owned());
+            groups.push(Group { sweep_value, conditions, examples: 0, clients: 0 });
         }
-        let workload = check_comparison(&flags.training, &given, &flags.modes)?;
-        if let Some((mode, _)) = flags.mode_lrs.iter().find(|(mode, _)| !flags.modes.contains(mode)) {
-            return Err(Failure::usage(format!("`--mode-lrs` names {mode}, which is not in `--modes`")));
+        check_tuning(&flags, given, &groups)?;
+        for group in groups.iter_mut().filter(|group| group.conditions.workload.script().is_none()) {
+            let planned = group.conditions.resolve_budget()?;
+            group.examples = planned.scorer.map_or(0, |scorer| scorer.train().len() as u64);
+            group.clients = planned.plan.clients.count;
         }
-        flags.grid.sort_by(f64::total_cmp);
-        flags.grid.dedup();
-        let training = &mut flags.training;
-        if !is_script && flags.modes.iter().any(|mode| mode.name.is_federated()) {
-            // Federated modes sample from the clients. The other modes train on the union of the same partitions.
-            training.federated.clients.get_or_insert(CLIENTS.max(training.cluster.workers));
-        }
-        let name = match workload.script() {
+        let training = &flags.training;
+        let mut name = match groups[0].conditions.workload.script() {
             Some(command) => format!("compare-{}", script_name(command)),
             None => format!("compare-{}-{}", training.data.model, training.federated.partition),
         };
-        let name = name.replace(|c: char| !c.is_ascii_alphanumeric() && c != '.', "-");
-        let common_lr = if let Some(LearningRate::Value(lr)) = training.optimization.lr { lr } else { LR };
-        let out = flags.out.clone().unwrap_or_else(|| PathBuf::from(RUNS).join(name));
-        let setup = Self { flags, given, workload, out, common_lr };
-        for row in setup.common_rows() {
-            setup.experiment(row, setup.seeds()[0]).config.draft("any")?;
-        }
-        Ok(setup)
+        name.extend(flags.vary.iter().map(|vary| format!("-by-{}", vary.flag)));
+        let out = flags.out.clone().unwrap_or_else(|| PathBuf::from(RUNS).join(file_name(&name)));
+        Ok(Self { flags, out, groups })
     }
 
     pub(super) fn seeds(&self) -> Vec<u64> {
@@ -88,40 +65,74 @@ impl Setup {
             .collect()
     }
 
-    /// Each mode at the common learning rate.
-    pub(super) fn common_rows(&self) -> Vec<Row> {
-        self.flags
-            .modes
-            .iter()
-            .map(|&mode| Row { mode, lr: self.common_lr, kind: RowKind::CommonLr })
-            .collect()
+    pub(super) fn sweep(&self) -> Option<Sweep> {
+        self.flags.vary.as_ref().map(|vary| Sweep { flag: vary.flag.clone(), values: vary.values.clone() })
     }
 
-    /// The baseline of a script, if there is to be one.
-    pub(super) fn single_worker_row(&self) -> Option<Row> {
-        let is_wanted = self.workload.script().is_some()
-            && !self.flags.no_baselines
-            && self.flags.training.cluster.workers > 1;
-        let mode = ModeSpec { name: ModeName::Sync, parameter: None };
-        is_wanted.then_some(Row { mode, lr: self.common_lr, kind: RowKind::SingleWorker })
+    pub(super) fn has_baselines(&self) -> bool {
+        !self.flags.no_baselines && self.flags.vary.is_none()
     }
 
-    /// The run of a row with one seed.
-    pub(super) fn experiment(&self, row: Row, seed: u64) -> Experiment {
-        let mut config =
-            RunConfig::for_comparison(&self.workload, &self.flags.training, &self.given, row.mode, row.lr);
-        (config.settings.optimization.seed, config.evaluations_per_epoch) = (seed, EVALUATIONS_PER_EPOCH);
-        let name = if row.kind == RowKind::SingleWorker {
-            (config.settings.cluster.workers, config.settings.emulation.slow_workers) = (1, 0);
-            format!("alone-{seed}")
-        } else {
-            format!("{}-{}-{seed}", row.mode.to_string().replace(':', "-"), row.lr)
-        };
-        Experiment {
-            directory: self.out.join("runs").join(name),
-            config,
-            stop_at: None,
-            time_limit: self.flags.time_limit,
+    /// The run of `config` with one seed, in a subdirectory of the output directory. `name` omits the seed.
+    pub(super) fn experiment(
+        &self,
+        mut config: RunConfig,
+        parent: &str,
+        name: &RunName,
+        seed: u64,
+    ) -> Experiment {
+        config.settings.optimization.seed = seed;
+        let directory = self.out.join(parent).join(file_name(&format!("{}-{seed}{}", name.head, name.tail)));
+        Experiment { directory, config, stop_at: None, time_limit: self.flags.time_limit }
+    }
+
+    /// The name of a mode's runs. If the sweep does not affect the mode, its runs serve for all values.
+    pub(super) fn run_name(&self, group: &Group, mode: ModeSpec, lr: Option<f64>) -> RunName {
+        let varied = self.flags.vary.as_ref().zip(group.sweep_value.as_ref());
+        let is_affected = |flag: &str| flag == "rounds" || group.conditions.inherits(mode, flag);
+        let tail = varied
+            .filter(|(vary, _)| is_affected(&vary.flag))
+            .map(|(vary, value)| format!("-{}-{value}", vary.flag));
+        RunName {
+            head: lr.map_or(mode.to_string(), |lr| format!("{mode}-{lr}")),
+            tail: tail.unwrap_or_default(),
         }
+    }
+}
+
+/// The parts of a run directory's name before and after the seed.
+#[derive(Clone, Debug, Default)]
+pub(super) struct RunName {
+    pub(super) head: String,
+    pub(super) tail: String,
+}
+
+fn file_name(text: &str) -> String {
+    text.chars().take(120).map(|c| if c.is_ascii_alphanumeric() || c == '.' { c } else { '-' }).collect()
+}
+
+fn check_tuning(flags: &CompareFlags, given: &Given, groups: &[Group]) -> Outcome<()> {
+    let first = &groups[0].conditions;
+    let typed = ["grid", "grid-epochs", "mode-lrs"].into_iter().filter(|flag| given.has(flag));
+    let is_tuned = groups
+        .iter()
+        .any(|group| group.conditions.modes().iter().any(|&mode| group.conditions.is_tuned(mode)));
+    for flag in typed {
+        if first.workload.script().is_some() {
+            return Err(Failure::usage(format!("`--{flag}` cannot be used with a script"))
+                .with_hint("the script sets its own learning rate"));
+        }
+        if flag != "mode-lrs" && !is_tuned {
+            return Err(Failure::usage(format!("`--{flag}` requires `--lr auto`")));
+        }
+    }
+    if flags.grid_epochs.is_some_and(|epochs| !(epochs > 0.0 && epochs.is_finite())) {
+        return Err(Failure::usage("`--grid-epochs` must be above 0"));
+    }
+    match flags.mode_lrs.iter().find(|(mode, _)| !first.modes().contains(mode)) {
+        Some((mode, _)) => {
+            Err(Failure::usage(format!("`--mode-lrs` names {mode}, which is not in `--modes`")))
+        }
+        None => Ok(()),
     }
 }

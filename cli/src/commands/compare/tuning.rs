@@ -1,80 +1,158 @@
 //! Tunes each mode's learning rate on a grid, by its accuracy on held-out training examples.
 
-use std::time::Instant;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
 
-use windlass_report::{Outcome as RunStatus, RateChoice};
+use windlass_report::{Outcome as RunStatus, RateChoice, Tuning};
 
-use super::setup::{Row, RowKind, Setup};
+use super::rows::TunedLr;
+use super::setup::{Group, Setup};
 use crate::args::ModeSpec;
 use crate::error::Outcome;
 use crate::launcher::experiment::Experiment;
 use crate::launcher::signals::Interrupts;
+use crate::reporting::RunRecord;
 use crate::ui::format::percent;
 use crate::ui::remark;
 
-/// The number of training examples that are held out.
-const VALIDATION_EXAMPLES: u64 = 5_000;
-/// The ratio by which the grid is extended: a third of a decade (McMahan et al. 2017, section 3).
+/// By default, one in this many training examples is held out, up to a limit.
+const VALIDATION_PARTS: u64 = 5;
+const VALIDATION_MAX: u64 = 5_000;
+/// The ratio between neighbors on the default grid: a third of a decade (McMahan et al. 2017, section 3).
 const RATIO: f64 = 2.154_434_690_031_884;
 /// How many times a grid may be extended.
 const EXTENSIONS_MAX: usize = 3;
 
-/// The best learning rates, and what the search has cost.
-pub(super) struct Tuned {
-    pub(super) lrs: Vec<(ModeSpec, f64)>,
-    pub(super) choice: RateChoice,
+/// All trials of a comparison so far.
+#[derive(Default)]
+pub(super) struct Search {
+    lrs: Vec<f64>,
+    validation_examples: u64,
+    /// The trials that count toward the cost. In a sweep, one may serve several values.
+    directories: BTreeSet<PathBuf>,
+    examples: f64,
+    seconds: f64,
+    pub(super) warnings: Vec<String>,
 }
 
-/// Tries every learning rate of the grid in every mode. While the best one is at an end of the grid, the grid is
-/// extended there.
-pub(super) async fn tune(setup: &Setup, interrupts: &mut Interrupts) -> Outcome<Tuned> {
-    let started = Instant::now();
-    let (mut lrs, mut all_tried, mut gradient_evaluations, mut seconds) = (Vec::new(), Vec::new(), 0, 0.0);
-    for &mode in &setup.flags.modes {
-        let (mut accuracies, mut untried) = (Vec::new(), setup.flags.grid.clone());
-        for _ in 0..=EXTENSIONS_MAX {
-            for lr in untried.drain(..) {
-                let run = trial(setup, mode, lr).run(interrupts).await?.for_report(None);
-                gradient_evaluations +=
-                    run.at_end.as_ref().map_or(0.0, |end| end.gradient_evaluations) as u64;
-                seconds += run.at_end.as_ref().map_or(0.0, |end| end.seconds);
-                let accuracy =
-                    run.at_end.filter(|_| run.outcome == RunStatus::Completed).map(|end| end.accuracy);
-                remark(&format!(
-                    "tuning {mode}: lr {lr} gives {}",
-                    accuracy.map_or("no result".into(), percent)
-                ));
-                accuracies.push((lr, accuracy.unwrap_or(f64::NEG_INFINITY)));
-            }
-            accuracies.sort_by(|a, b| a.0.total_cmp(&b.0));
-            match best_index(&accuracies) {
-                0 => untried.push(neighbor(accuracies[0].0, -1)),
-                last if last + 1 == accuracies.len() => untried.push(neighbor(accuracies[last].0, 1)),
-                _ => break,
+/// A learning rate, with the validation accuracy and loss that it gave unless its run failed.
+type Trial = (f64, Option<(f64, f64)>);
+
+impl Search {
+    /// Tunes the modes of a group that have `--lr auto`. A mode whose trials all fail stays untuned.
+    pub(super) async fn tune(
+        &mut self,
+        setup: &Setup,
+        group: &Group,
+        interrupts: &mut Interrupts,
+    ) -> Outcome<Vec<TunedLr>> {
+        let mut tuned = Vec::new();
+        for &mode in group.conditions.modes().iter().filter(|&&mode| group.conditions.is_tuned(mode)) {
+            let trials = self.search(setup, group, mode, interrupts).await?;
+            self.lrs.extend(trials.iter().map(|(lr, _)| lr));
+            match trials[best_index(&trials)] {
+                (lr, Some(_)) => {
+                    let trials = trials
+                        .iter()
+                        .map(|(lr, result)| (*lr, result.map(|(accuracy, _)| accuracy)))
+                        .collect();
+                    tuned.push(TunedLr { mode, lr, tuning: Tuning { trials } });
+                }
+                (_, None) => self
+                    .warnings
+                    .push(format!("Every trial of {mode} failed, so it has the default learning rate.")),
             }
         }
-        lrs.push((mode, accuracies[best_index(&accuracies)].0));
-        all_tried.extend(accuracies.iter().map(|(lr, _)| lr));
+        Ok(tuned)
     }
-    all_tried.sort_by(f64::total_cmp);
-    all_tried.dedup();
-    // Cached trials took their time in an earlier invocation.
-    let seconds = f64::max(seconds, started.elapsed().as_secs_f64());
-    let choice = RateChoice::Auto {
-        grid: all_tried,
-        validation_examples: VALIDATION_EXAMPLES,
-        gradient_evaluations,
-        seconds,
-    };
-    Ok(Tuned { lrs, choice })
+
+    /// What the search tried and cost; `None` if there was none.
+    pub(super) fn summary(&self) -> Option<RateChoice> {
+        let grid = sorted(self.lrs.clone());
+        let (validation_examples, seconds) = (self.validation_examples, self.seconds);
+        (!grid.is_empty()).then_some(RateChoice::Auto {
+            grid,
+            validation_examples,
+            gradient_evaluations: self.examples as u64,
+            seconds,
+        })
+    }
+
+    /// Tries the grid, and extends it while the best learning rate is at one of its ends.
+    async fn search(
+        &mut self,
+        setup: &Setup,
+        group: &Group,
+        mode: ModeSpec,
+        interrupts: &mut Interrupts,
+    ) -> Outcome<Vec<Trial>> {
+        let (mut trials, mut untried) = (Vec::new(), grid(setup, group, mode)?);
+        for _ in 0..=EXTENSIONS_MAX {
+            for lr in untried.drain(..) {
+                let result = self.run(&trial(setup, group, mode, lr)?, interrupts).await?;
+                let outcome = result.map_or("no result".into(), |(accuracy, _)| percent(accuracy));
+                let value = group.sweep_value.iter().fold(String::new(), |_, value| format!(" at {value}"));
+                remark(&format!("tuning {mode}{value}: lr {lr} gives {outcome}"));
+                trials.push((lr, result));
+            }
+            trials.sort_by(|a, b| a.0.total_cmp(&b.0));
+            let (best, last) = (best_index(&trials), trials.len() - 1);
+            untried.extend((best == 0).then(|| neighbor(trials[0].0, -1)));
+            untried.extend((best == last).then(|| neighbor(trials[last].0, 1)));
+        }
+        Ok(trials)
+    }
+
+    async fn run(&mut self, trial: &Experiment, interrupts: &mut Interrupts) -> Outcome<Option<(f64, f64)>> {
+        self.validation_examples = trial.config.settings.data.validation;
+        let ended = trial.run(interrupts).await?;
+        let end = RunRecord::read(&ended.directory)?.result(None, None).at_end;
+        if let (Some(end), true) = (&end, self.directories.insert(ended.directory)) {
+            self.examples += end.gradient_evaluations;
+            self.seconds += end.seconds;
+        }
+        let is_valid = |&(accuracy, loss): &(f64, f64)| {
+            ended.status == RunStatus::Completed && (accuracy + loss).is_finite()
+        };
+        Ok(end.map(|end| (end.accuracy, end.loss)).filter(is_valid))
+    }
 }
 
-/// Of equally good learning rates, the lowest wins.
-fn best_index(accuracies: &[(f64, f64)]) -> usize {
-    (0..accuracies.len()).rev().max_by(|&a, &b| accuracies[a].1.total_cmp(&accuracies[b].1)).unwrap_or(0)
+/// The learning rates that are tried first.
+pub(super) fn grid(setup: &Setup, group: &Group, mode: ModeSpec) -> Outcome<Vec<f64>> {
+    Ok(match group.conditions.untuned_lr(mode)? {
+        Some(lr) if setup.flags.grid.is_empty() => (-1..=2).map(|steps| neighbor(lr, steps)).collect(),
+        _ => sorted(setup.flags.grid.clone()),
+    })
 }
 
-/// The learning rate a third of a decade away, rounded to three digits so that directory names stay readable. The
+/// A shorter run of a mode with the first seed, whose final model is evaluated on the validation set.
+pub(super) fn trial(setup: &Setup, group: &Group, mode: ModeSpec, lr: f64) -> Outcome<Experiment> {
+    let mut config = group.conditions.config(mode, Some(lr))?;
+    let epochs = config.budget.take().map_or(1.0, |budget| budget.examples as f64 / group.examples as f64);
+    let settings = &mut config.settings;
+    let held_out = (group.examples / VALIDATION_PARTS).clamp(1, VALIDATION_MAX);
+    settings.data.validation = group.conditions.validation.unwrap_or(held_out);
+    settings.federated.rounds = None;
+    settings.optimization.epochs =
+        Some(setup.flags.grid_epochs.unwrap_or((epochs / 4.0).max(epochs.min(1.0))));
+    settings.optimization.evaluate_every = Some(i64::MAX as u64);
+    Ok(setup.experiment(config, "rates", &setup.run_name(group, mode, Some(lr)), setup.seeds()[0]))
+}
+
+fn sorted(mut lrs: Vec<f64>) -> Vec<f64> {
+    lrs.sort_by(f64::total_cmp);
+    lrs.dedup();
+    lrs
+}
+
+/// The highest accuracy wins. Small validation sets often tie, and then the lowest loss wins.
+fn best_index(trials: &[Trial]) -> usize {
+    let rank = |index: usize| trials[index].1.map(|(accuracy, loss)| (accuracy, -loss));
+    (1..trials.len()).fold(0, |best, index| if rank(index) > rank(best) { index } else { best })
+}
+
+/// The learning rate so many thirds of a decade away, rounded to three digits so that directory names stay readable. The
 /// series 0.1, 0.215, 0.464, 1 continues without rounding drift.
 fn neighbor(lr: f64, steps: i32) -> f64 {
     let in_series = 10_f64.powf((3.0 * lr.log10()).round() / 3.0);
@@ -82,26 +160,14 @@ fn neighbor(lr: f64, steps: i32) -> f64 {
     format!("{exact:.2e}").parse().unwrap_or(exact)
 }
 
-fn trial(setup: &Setup, mode: ModeSpec, lr: f64) -> Experiment {
-    let mut trial = setup.experiment(Row { mode, lr, kind: RowKind::TunedLr }, setup.seeds()[0]);
-    trial.directory = setup.out.join("rates").join(trial.directory.file_name().unwrap_or_default());
-    let settings = &mut trial.config.settings;
-    settings.data.validation = VALIDATION_EXAMPLES;
-    match &mut settings.federated.rounds {
-        Some(rounds) => *rounds = rounds.div_ceil(4),
-        None => settings.optimization.epochs = Some(setup.flags.grid_epochs),
-    }
-    trial
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn the_best_learning_rate_wins_and_the_lower_one_breaks_ties() {
-        assert_eq!(best_index(&[(0.1, 0.9), (0.2, 0.95), (0.4, f64::NEG_INFINITY)]), 1);
-        assert_eq!(best_index(&[(0.1, 0.9), (0.2, 0.9)]), 0);
+    fn accuracy_decides_and_loss_breaks_ties() {
+        assert_eq!(best_index(&[(0.1, Some((0.9, 0.1))), (0.2, Some((0.95, 0.2))), (0.4, None)]), 1);
+        assert_eq!(best_index(&[(0.1, None), (0.2, Some((0.9, 0.3))), (0.4, Some((0.9, 0.2)))]), 2);
     }
 
     #[test]

@@ -11,6 +11,7 @@ use crate::config::{RunConfig, Workload};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::experiment::Experiment;
 use crate::launcher::signals::Interrupts;
+use crate::reporting::RunRecord;
 use crate::run_dir;
 use crate::ui::format::{bytes, grouped, percent, time};
 use tables::Row;
@@ -59,7 +60,9 @@ async fn attempt(flags: &ReproduceFlags, row: &Row, lr: f64, interrupts: &mut In
     let mut trials = Trial { lr, costs: Vec::new(), best_accuracy: 0.0, problems: Vec::new() };
     for seed in 1..=u64::from(flags.seeds) {
         let finished = experiment(flags, row, lr, seed)?.run(interrupts).await?;
-        let result = finished.for_report(Some(row.target));
+        let mut record = RunRecord::read(&finished.directory)?;
+        record.status = finished.status;
+        let result = record.result(Some(row.target), None);
         trials.best_accuracy = trials.best_accuracy.max(result.best_accuracy);
         let what = match (&result.outcome, &result.at_target) {
             (_, Some(cost)) => format!("{:.1} rounds in {}", cost.steps, time(cost.seconds)),

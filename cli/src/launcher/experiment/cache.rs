@@ -20,6 +20,9 @@ use crate::run_dir::{self, MODEL_FILE, PLAN_FILE, discovery};
 /// The file in a run directory that holds a [`Record`].
 const RECORD_FILE: &str = "outcome.json";
 
+/// Runs that an earlier format recorded are not reused, because their clock includes loading the data.
+const FORMAT: u32 = 2;
+
 /// The hash of each file's content, by path.
 pub(super) type FileHashes = BTreeMap<String, String>;
 
@@ -46,6 +49,9 @@ impl Key {
 /// How a run ended, and what it depended on.
 #[derive(Debug, Serialize, Deserialize)]
 struct Record {
+    /// 0 in the first format, which had no number.
+    #[serde(default)]
+    format: u32,
     ended: RunStatus,
     /// The key of a script's run.
     #[serde(default, skip_serializing_if = "Value::is_null")]
@@ -63,6 +69,7 @@ impl Record {
             RunStatus::Failed { .. } => false,
         };
         is_final
+            && self.format == FORMAT
             && match key {
                 Key::Plan(plan) => run_dir::read_plan(&directory.join(PLAN_FILE)).is_ok_and(|stored| {
                     Plan { name: plan.name.clone(), ..stored }.to_text() == plan.to_text()
@@ -110,8 +117,8 @@ pub(super) async fn look_up(base: &Path, key: &Key, time_limit: Duration) -> Out
 /// Records how a run has ended.
 pub(super) fn store(directory: &Path, key: Key, sources: FileHashes, status: &RunStatus) -> Outcome<()> {
     let key = if let Key::Script(key) = key { key } else { Value::Null };
-    let text =
-        serde_json::to_string(&Record { ended: status.clone(), key, sources }).or_exit(Exit::System)?;
+    let text = serde_json::to_string(&Record { format: FORMAT, ended: status.clone(), key, sources })
+        .or_exit(Exit::System)?;
     run_dir::write_whole(directory, RECORD_FILE, &text)
 }
 

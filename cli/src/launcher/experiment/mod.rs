@@ -2,7 +2,6 @@
 
 mod cache;
 mod modules;
-mod result;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -13,12 +12,11 @@ use windlass_report::Outcome as RunStatus;
 use super::options::{LaunchOptions, Start};
 use super::prepare::prepare;
 use super::signals::Interrupts;
-use crate::config::{Planned, RunConfig};
+use crate::config::RunConfig;
 use crate::error::{Failure, Outcome};
-use crate::run_dir::{PLAN_FILE, read_plan, summary};
+use crate::evaluation::evaluator::EvalTiming;
 use cache::{Key, Lookup};
 use modules::ImportedModules;
-pub(crate) use result::{ExperimentResult, failed_run};
 
 /// How many times a worker that dies is restarted.
 const RESTARTS: u32 = 2;
@@ -34,6 +32,15 @@ pub(crate) struct Experiment {
     /// The test accuracy at which the run stops early.
     pub(crate) stop_at: Option<f64>,
     pub(crate) time_limit: Duration,
+}
+
+/// An experiment that has ended.
+#[derive(Debug)]
+pub(crate) struct ExperimentResult {
+    pub(crate) directory: PathBuf,
+    pub(crate) status: RunStatus,
+    /// Whether the run is from an earlier invocation.
+    pub(crate) is_cached: bool,
 }
 
 impl Experiment {
@@ -54,12 +61,7 @@ impl Experiment {
         let directory = match cache::look_up(&self.directory, &key, self.time_limit).await? {
             Lookup::Free(directory) => directory,
             Lookup::Finished(directory, status) => {
-                let planned = Planned {
-                    plan: read_plan(&directory.join(PLAN_FILE))?,
-                    scorer: planned.and_then(|p| p.scorer),
-                };
-                let summary = summary::read(&directory)?.unwrap_or_default();
-                return Ok(ExperimentResult { planned, summary, status, is_cached: true });
+                return Ok(ExperimentResult { directory, status, is_cached: true });
             }
         };
         let start = match planned {
@@ -72,7 +74,6 @@ impl Experiment {
             return Err(Failure::usage("`compare` requires an evaluation function")
                 .with_hint("pass `evaluate=` to `join()`"));
         }
-        let planned = run.planned.clone();
         let status = match run.execute(interrupts).await {
             Ok(_) => RunStatus::Completed,
             Err(failure) if failure.exit == Exit::Interrupted => return Err(failure),
@@ -83,17 +84,20 @@ impl Experiment {
             },
         };
         cache::store(&directory, key, modules.hashes()?, &status)?;
-        let summary = summary::read(&directory)?.unwrap_or_default();
-        Ok(ExperimentResult { planned, summary, status, is_cached: false })
+        Ok(ExperimentResult { directory, status, is_cached: false })
     }
 
     fn options(&self, modules_file: &Path) -> LaunchOptions {
+        // A script's evaluator is one of the run's processes, and ends with them.
+        let can_defer = self.stop_at.is_none() && self.config.workload.script().is_none();
         LaunchOptions {
             checkpoints: None,
             restarts: RESTARTS,
             connect_timeout_s: CONNECT_TIMEOUT_S,
             target: self.stop_at,
             time_limit: Some(self.time_limit),
+            evaluation: if can_defer { EvalTiming::Deferred } else { EvalTiming::Live },
+            client_updates: self.config.client_updates,
             quiet: true,
             json: false,
             started: SystemTime::now(),

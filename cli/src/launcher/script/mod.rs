@@ -57,13 +57,19 @@ pub(super) struct ScriptWorkers {
 
 impl ScriptWorkers {
     /// Opens the sockets for this node's workers, without starting them. `plan` may be a draft.
-    pub(super) fn new(command: &[OsString], plan: &Plan, run: &Path, node: Option<&Node>) -> Outcome<Self> {
+    pub(super) fn new(
+        command: &[OsString],
+        plan: &Plan,
+        run: &Path,
+        node: Option<&Node>,
+        client_updates: Option<u64>,
+    ) -> Outcome<Self> {
         let workers =
             node.map_or_else(|| plan.cluster.worker_ids().collect(), |node| vec![WorkerId(node.rank.rank)]);
         let directory = tempfile::Builder::new().prefix("windlass-").tempdir();
         let directory =
             directory.or_fail(Exit::System, "could not create a directory for the script's sockets")?;
-        let hello = Hello::new(plan, run);
+        let hello = Hello::new(plan, run, client_updates);
         let sockets = Sockets::listen(directory.path(), &hello, &workers)?;
         let (command, local_rank) = (command.to_vec(), node.map(Node::local_rank));
         let script = Script {
@@ -88,7 +94,7 @@ impl ScriptWorkers {
         options: &LaunchOptions,
         interrupts: &mut Interrupts,
     ) -> Outcome<(Self, Declared)> {
-        let mut workers = Self::new(command, plan, run, options.node.as_ref())?;
+        let mut workers = Self::new(command, plan, run, options.node.as_ref(), options.client_updates)?;
         workers.script.modules_file.clone_from(&options.modules_file);
         let declared = workers.declare(interrupts).await?;
         if declared.spec.evaluates {
@@ -168,7 +174,7 @@ pub(crate) async fn inspect(
 ) -> Outcome<ModelSpec> {
     let logs =
         tempfile::tempdir().or_fail(Exit::System, "could not create a directory for the script's logs")?;
-    let mut workers = ScriptWorkers::new(command, draft, logs.path(), None)?;
+    let mut workers = ScriptWorkers::new(command, draft, logs.path(), None, None)?;
     workers.script.workers.truncate(1);
     let declared = workers.declare(interrupts).await?;
     workers.children.kill().await;

@@ -34,11 +34,13 @@ pub(super) struct Hello {
     directory: PathBuf,
     /// Whether this process evaluates the model instead of training it.
     evaluates: bool,
+    /// In federated modes without rounds, a limit on the updates of all clients together.
+    client_updates: Option<u64>,
 }
 
 impl Hello {
     /// The message for worker 0.
-    pub(super) fn new(plan: &Plan, run: &Path) -> Self {
+    pub(super) fn new(plan: &Plan, run: &Path, client_updates: Option<u64>) -> Self {
         let interval = plan.training.interval;
         let every = interval.map(|interval| interval.every);
         Self {
@@ -51,6 +53,7 @@ impl Hello {
             in_flight: interval.map_or(plan.mode.in_flight(), |interval| interval.in_flight),
             directory: std::path::absolute(run).unwrap_or_else(|_| run.to_owned()),
             evaluates: false,
+            client_updates,
         }
     }
 

@@ -110,7 +110,7 @@ impl Supervisor {
             metrics: MetricsWriter::new(processes.directory(), &plan),
             waiting_workers: processes.roles().into_iter().filter(is_worker).collect(),
             has_trained: resumed.is_some(),
-            monitor: RunMonitor::new(plan.clone(), backend, resumed.unwrap_or_default()),
+            monitor: RunMonitor::new(plan.clone(), backend, options.evaluation, resumed.unwrap_or_default()),
             plan,
             processes,
             observer,

@@ -15,7 +15,7 @@ use windlass_worker::observer::{Observer, Seen, SnapshotReader, StatusStream};
 
 use super::rollback;
 use crate::error::Outcome;
-use crate::evaluation::evaluator::{EvalBackend, EvalEvent, Evaluator, LastEvaluation};
+use crate::evaluation::evaluator::{EvalBackend, EvalEvent, EvalTiming, Evaluator, LastEvaluation};
 use crate::launcher::checkpoint_request::CheckpointRequest;
 
 /// The pause between attempts to connect to a run that is rolling back.
@@ -42,6 +42,7 @@ pub(super) enum MonitorEvent {
 pub(super) struct RunMonitor {
     plan: Plan,
     pub(super) backend: Option<Arc<dyn EvalBackend>>,
+    timing: EvalTiming,
     connecting: Option<JoinHandle<Connection>>,
     statuses: Option<StatusStream>,
     /// Held until the first status tells the evaluator where to start.
@@ -59,11 +60,13 @@ impl RunMonitor {
     pub(super) fn new(
         plan: Plan,
         backend: Option<Arc<dyn EvalBackend>>,
+        timing: EvalTiming,
         evaluations: Vec<Evaluation>,
     ) -> Self {
         Self {
             plan,
             backend,
+            timing,
             connecting: None,
             statuses: None,
             reader: None,
@@ -151,7 +154,8 @@ impl RunMonitor {
         if let (Some(reader), Some(backend)) = (self.reader.take(), &self.backend) {
             let first =
                 rollback::next_evaluation_point(&self.plan, &self.evaluations, &status, has_rolled_back);
-            self.evaluator = Some(Evaluator::start(Arc::clone(backend), self.plan.clone(), reader, first)?);
+            self.evaluator =
+                Some(Evaluator::start(Arc::clone(backend), self.plan.clone(), reader, first, self.timing)?);
         }
         self.status = Some(status);
         Ok(message)

@@ -12,7 +12,7 @@ use super::Supervisor;
 use super::final_checkpoint::FinalCheckpoint;
 use super::monitor::RunMonitor;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
-use crate::evaluation::evaluator::LastEvaluation;
+use crate::evaluation::evaluator::{EvalEvent, EvalTiming, LastEvaluation};
 use crate::launcher::processes::COORDINATOR;
 use crate::launcher::restarts::Restarts;
 use crate::launcher::signals::Interrupts;
@@ -39,7 +39,7 @@ pub(in crate::launcher) struct RunOutcome {
 
 impl Supervisor {
     /// Terminates the processes that are still running.
-    pub(in crate::launcher) async fn shut_down(mut self, interrupts: &mut Interrupts) -> RunOutcome {
+    pub(in crate::launcher) async fn shut_down(&mut self, interrupts: &mut Interrupts) {
         let reached_target = self.has_reached_target();
         let children = &mut self.processes.children;
         if !children.is_empty() {
@@ -66,6 +66,29 @@ impl Supervisor {
                 self.progress.notice(&format!("killed {names}, which did not exit after SIGTERM"));
             }
         }
+    }
+
+    /// Evaluates the snapshots whose evaluation was deferred, also after a failure. This is outside the time limit.
+    pub(in crate::launcher) async fn evaluate_deferred(
+        &mut self,
+        interrupts: &mut Interrupts,
+    ) -> Outcome<()> {
+        while let Some(evaluator) =
+            self.monitor.evaluator().filter(|_| self.options.evaluation == EvalTiming::Deferred)
+        {
+            evaluator.stop_fetching();
+            tokio::select! {
+                event = evaluator.next() => if matches!(event, None | Some(EvalEvent::Evaluated(..))) {
+                    self.on_evaluator(event)?;
+                },
+                () = interrupts.next() => return Err(interrupted()),
+            }
+        }
+        Ok(())
+    }
+
+    pub(in crate::launcher) fn into_outcome(mut self) -> RunOutcome {
+        let reached_target = self.has_reached_target();
         self.progress.clear();
         self.metrics.add_logged();
         let would_fail_again = self.monitor.status.as_ref().is_some_and(|status| status.repeats);
@@ -84,7 +107,9 @@ impl Supervisor {
         } else if !self.processes.children.wait_all(EXIT_TIMEOUT).await {
             self.progress.notice(&format!("{} did not exit with the run", self.processes.children.names()));
         }
-        while let Some(evaluator) = self.monitor.evaluator() {
+        while let Some(evaluator) =
+            self.monitor.evaluator().filter(|_| self.options.evaluation != EvalTiming::Deferred)
+        {
             tokio::select! {
                 event = evaluator.next() => self.on_evaluator(event)?,
                 exited = self.processes.children.next_exit() => self.on_possible_evaluator_exit(&exited),

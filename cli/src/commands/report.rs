@@ -1,0 +1,142 @@
+//! Implements `windlass report`, which arranges existing runs in the rows of a report.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use windlass_common::exit::Exit;
+use windlass_common::plan::LinkRate;
+use windlass_report::{Setting, SettingKind, Sweep};
+
+use crate::args::{ModeName, ReportFlags};
+use crate::error::{Failure, OrExit, Outcome};
+use crate::evaluation::dataset::is_built_in;
+use crate::reporting::{self, Row, Run, RunRecord, Study};
+use crate::run_dir::{PLAN_FILE, RUNS};
+use crate::ui::shell;
+
+/// The value of a swept setting in the runs that do not have it.
+const UNSET: &str = "default";
+const UNCHECKED_SCRIPT: &str = "Windlass cannot tell whether the data or the modules that your program loads have \
+                                changed between these runs.";
+
+/// Writes the report of these runs. They are only read.
+pub(super) fn run(flags: ReportFlags) -> Outcome<()> {
+    let mut records = Vec::new();
+    for directory in run_directories(&flags.runs)? {
+        let record = RunRecord::read(&directory)?;
+        records.push((record.settings(), record));
+    }
+    let sweep =
+        flags.vary.as_deref().map(|flag| sweep(flag.trim_start_matches("--"), &records)).transpose()?;
+    let has_script = records.iter().any(|(_, record)| !is_built_in(&record.plan.model.name));
+    let rows = rows(records, sweep.as_ref());
+    let warnings = Vec::from_iter((has_script && rows.len() > 1).then(|| UNCHECKED_SCRIPT.to_owned()));
+    let study = Study { rows, sweep, warnings, target: flags.target, data: flags.data, ..Study::default() };
+    reporting::write(&reporting::assemble(study)?, &flags.out)
+}
+
+/// Replaces each directory of runs by those runs. A run that is named twice counts once.
+fn run_directories(paths: &[PathBuf]) -> Outcome<Vec<PathBuf>> {
+    let is_run = |path: &Path| path.join(PLAN_FILE).is_file();
+    let children = |path: &Path| {
+        let entries = fs::read_dir(path).into_iter().flatten().flatten();
+        let mut runs = Vec::from_iter(entries.map(|entry| entry.path()).filter(|child| is_run(child)));
+        runs.sort();
+        runs
+    };
+    let (mut directories, mut seen) = (Vec::new(), std::collections::BTreeSet::new());
+    for path in paths {
+        let found = if is_run(path) {
+            vec![path.clone()]
+        } else {
+            [children(path), children(&path.join(RUNS))].concat()
+        };
+        if found.is_empty() {
+            let message = format!("{} is neither a run directory nor a directory of runs", shell::path(path));
+            return Err(
+                Failure::new(Exit::Input, message).with_hint(format!("a run directory has a {PLAN_FILE}"))
+            );
+        }
+        for directory in found {
+            let real = directory
+                .canonicalize()
+                .or_fail(Exit::Input, format!("could not read {}", directory.display()))?;
+            if seen.insert(real) {
+                directories.push(directory);
+            }
+        }
+    }
+    Ok(directories)
+}
+
+fn value<'a>(settings: &'a [Setting], name: &str) -> &'a str {
+    settings.iter().find(|setting| setting.name == name).map_or(UNSET, |setting| &setting.value)
+}
+
+/// The values that a setting takes in these runs. Numbers are in ascending order, before any others.
+fn sweep(flag: &str, records: &[(Vec<Setting>, RunRecord)]) -> Outcome<Sweep> {
+    let values_of = |name: &str| {
+        let mut values: Vec<String> = Vec::new();
+        for value in records.iter().map(|(settings, _)| value(settings, name)) {
+            if !values.iter().any(|known| known == value) {
+                values.push(value.to_owned());
+            }
+        }
+        values
+    };
+    let mut values = values_of(flag);
+    if values.len() < 2 {
+        let settings = records.iter().flat_map(|(settings, _)| settings);
+        let names =
+            settings.filter(|it| it.kind != SettingKind::Derived).map(|setting| setting.name.as_str());
+        let names = std::collections::BTreeSet::from_iter(names);
+        let differing = Vec::from_iter(names.into_iter().filter(|name| values_of(name).len() > 1));
+        let failure = Failure::usage(format!("the runs do not differ in `{flag}`"));
+        return Err(if differing.is_empty() {
+            failure
+        } else {
+            failure.with_hint(format!("they differ in {}", differing.join(", ")))
+        });
+    }
+    let number = |value: &str| {
+        value.parse().ok().or(value.parse().ok().map(|LinkRate(bits)| bits as f64)).unwrap_or(f64::INFINITY)
+    };
+    values.sort_by(|a, b| number(a).total_cmp(&number(b)));
+    Ok(Sweep { flag: flag.to_owned(), values })
+}
+
+/// Runs with the same mode and settings share a row, unless they have the same seed too: then they differ in
+/// something that was not recorded, such as their cluster.
+fn rows(records: Vec<(Vec<Setting>, RunRecord)>, sweep: Option<&Sweep>) -> Vec<Row> {
+    let mut rows: Vec<(Vec<Setting>, Vec<u64>, Row)> = Vec::new();
+    for (settings, record) in records {
+        let name = ModeName::of(&record.plan.mode).to_string();
+        let sweep_value = sweep.map(|sweep| value(&settings, &sweep.flag).to_owned());
+        let index = rows.iter().position(|(of_row, seeds, row)| {
+            (&row.name, &row.sweep_value) == (&name, &sweep_value)
+                && are_repeats(of_row, &settings)
+                && !seeds.contains(&record.plan.seed)
+        });
+        let index = index.unwrap_or_else(|| {
+            let tuning = record.tuning();
+            let row = Row { name, sweep_value, has_own_lr: tuning.is_some(), tuning, runs: Vec::new() };
+            rows.push((settings, Vec::new(), row));
+            rows.len() - 1
+        });
+        let (_, seeds, row) = &mut rows[index];
+        seeds.push(record.plan.seed);
+        row.runs.push(Run::Recorded(Box::new(record)));
+    }
+    let mut rows = Vec::from_iter(rows.into_iter().map(|(.., row)| row));
+    rows.sort_by_key(|row| sweep?.values.iter().position(|value| Some(value) == row.sweep_value.as_ref()));
+    rows
+}
+
+/// Whether two runs have the same settings. With dropouts or clients of unequal size, the seed decides how many examples
+/// FedAvg's rounds have, so either of the two may be the same.
+fn are_repeats(one: &[Setting], other: &[Setting]) -> bool {
+    let is_chosen = |setting: &&Setting| !matches!(setting.kind, SettingKind::Derived | SettingKind::Budget);
+    let is_same = |name| value(one, name) == value(other, name);
+    one.iter().filter(is_chosen).eq(other.iter().filter(is_chosen))
+        && (is_same("budget") || is_same("rounds") && value(one, "rounds") != UNSET)
+}

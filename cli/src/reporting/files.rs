@@ -1,0 +1,39 @@
+//! Writes a report in every format.
+
+use std::io::IsTerminal;
+use std::path::Path;
+
+use windlass_report::Comparison;
+
+use crate::error::Outcome;
+use crate::run_dir;
+use crate::ui::{print, shell};
+
+/// The width of the tables when standard output is not a terminal.
+const WIDTH: usize = 100;
+const SWEEP_FILE: &str = "sweep.csv";
+
+/// Writes the report's files into `out`, and prints it.
+pub(crate) fn write(comparison: &Comparison, out: &Path) -> Outcome<()> {
+    let mut files = vec![
+        ("report.html", windlass_report::html(comparison)),
+        ("report.json", windlass_report::json(comparison)),
+        ("report.csv", windlass_report::csv(comparison)),
+        ("curves.csv", windlass_report::curves_csv(comparison)),
+        ("clients.csv", windlass_report::clients_csv(comparison)),
+    ];
+    match windlass_report::sweep_csv(comparison) {
+        Some(text) => files.push((SWEEP_FILE, text)),
+        // One from an earlier report would contradict the other files.
+        None => _ = std::fs::remove_file(out.join(SWEEP_FILE)),
+    }
+    run_dir::create(out)?;
+    for (name, text) in &files {
+        run_dir::write_whole(out, name, text)?;
+    }
+    let size = std::io::stdout().is_terminal().then(crossterm::terminal::size).and_then(Result::ok);
+    let width = size.map_or(WIDTH, |(columns, _)| usize::from(columns).max(60));
+    print(&windlass_process::readable(&windlass_report::terminal(comparison, width)))?;
+    let names = Vec::from_iter(files.iter().map(|(name, _)| *name)).join(", ");
+    print(&format!("\nSaved in {}: {names}\n", shell::path(out)))
+}

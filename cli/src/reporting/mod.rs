@@ -1,0 +1,276 @@
+//! Makes a comparison report from run directories, for `compare` and `report` alike.
+
+mod datasets;
+mod files;
+mod record;
+pub(crate) mod settings;
+mod timeline;
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+use windlass_common::plan::Plan;
+use windlass_common::records::Summary;
+use windlass_report::format::listed;
+use windlass_report::{
+    Baseline, Comparison, EvaluationSet, ModeResult, Outcome as RunStatus, RateChoice, RunResult, Setting,
+    Sweep, Tuning, caveats,
+};
+
+use crate::config::script_name;
+use crate::error::Outcome;
+use crate::evaluation::dataset::is_built_in;
+use crate::run_dir::is_script_plan;
+use crate::ui::format::percent;
+use crate::ui::shell;
+use crate::ui::summary::overrun_warning;
+use datasets::{Datasets, majority_accuracy};
+pub(crate) use files::write;
+pub(crate) use record::RunRecord;
+
+/// The settings that describe emulated conditions.
+const EMULATED: [&str; 6] =
+    ["step-time", "slow-workers", "slow-factor", "slow-pattern", "client-dropout", "link-rate"];
+/// Above this fraction of stolen CPU time, timings are unreliable.
+const STOLEN_MAX: f64 = 0.05;
+
+/// The runs of a report, and what their directories cannot tell.
+#[derive(Debug, Default)]
+pub(crate) struct Study {
+    /// At least one of their runs is recorded.
+    pub(crate) rows: Vec<Row>,
+    pub(crate) target: Option<f64>,
+    pub(crate) sweep: Option<Sweep>,
+    /// The search for learning rates, if there was one.
+    pub(crate) search: Option<RateChoice>,
+    pub(crate) baselines: Vec<Baseline>,
+    pub(crate) warnings: Vec<String>,
+    /// A local copy of the data.
+    pub(crate) data: Option<PathBuf>,
+}
+
+/// Runs that differ only in their seed.
+#[derive(Debug, Default)]
+pub(crate) struct Row {
+    pub(crate) name: String,
+    pub(crate) sweep_value: Option<String>,
+    /// Whether the learning rate was chosen for this mode, by hand or by `tuning`.
+    pub(crate) has_own_lr: bool,
+    pub(crate) tuning: Option<Tuning>,
+    pub(crate) runs: Vec<Run>,
+}
+
+#[derive(Debug)]
+pub(crate) enum Run {
+    Recorded(Box<RunRecord>),
+    NotStarted { seed: u64, reason: String },
+}
+
+impl Row {
+    fn records(&self) -> impl Iterator<Item = &RunRecord> {
+        self.runs
+            .iter()
+            .filter_map(|run| if let Run::Recorded(record) = run { Some(&**record) } else { None })
+    }
+}
+
+impl RunRecord {
+    /// The run's settings, as the report lists them.
+    pub(crate) fn settings(&self) -> Vec<Setting> {
+        settings::of_run(&self.plan, self.summary.as_ref().unwrap_or(&Summary::default()))
+    }
+}
+
+/// Evaluates what is left to evaluate, and assembles the report.
+///
+/// # Errors
+/// If `study.data` is not the data of any run.
+pub(crate) fn assemble(mut study: Study) -> Outcome<Comparison> {
+    let mut datasets = Datasets::new(study.data.take());
+    let mut comparison = describe(&study, &mut datasets);
+    for row in &mut study.rows {
+        let runs = row.runs.iter_mut().map(|run| run_result(run, study.target, &mut datasets)).collect();
+        comparison.modes.push(ModeResult { runs, ..mode_result(row) });
+    }
+    datasets.finish()?;
+    let modes = &comparison.modes;
+    comparison.seeds =
+        Vec::from_iter(BTreeSet::from_iter(modes.iter().flat_map(|mode| &mode.runs).map(|run| run.seed)));
+    comparison.rate_choice = study.search.clone().unwrap_or_else(|| untuned_choice(modes));
+    comparison.heterogeneity = emulation(modes);
+    comparison.machine = shared(modes, "machine").unwrap_or_default().to_owned();
+    comparison.budget_examples = comparison.budget_examples.filter(|_| shared(modes, "budget").is_some());
+    comparison.title = title(&comparison);
+    comparison.warnings = timing_warnings(&study);
+    comparison.warnings.extend(caveats(&comparison));
+    comparison.warnings.extend(study.warnings);
+    Ok(Comparison { baselines: study.baselines, ..comparison })
+}
+
+/// The model, the data and the cluster, as the first run has them.
+fn describe(study: &Study, datasets: &mut Datasets) -> Comparison {
+    let records = || study.rows.iter().flat_map(Row::records);
+    let first =
+        records().find(|record| record.summary.is_some()).or(records().next()).expect("a run is recorded");
+    let (plan, is_custom) = (&first.plan, !is_built_in(&first.plan.model.name));
+    let command = first.summary.iter().flat_map(|summary| &summary.launcher.command).map(OsString::from);
+    let command = Vec::from_iter(command);
+    let validated = records().filter(|record| record.plan.data.validation > 0).count();
+    let evaluated_on = match validated {
+        0 => EvaluationSet::Test,
+        _ if validated == records().count() => EvaluationSet::Validation,
+        _ => EvaluationSet::Mixed,
+    };
+    let scorer = datasets.of(plan).ok();
+    let has_one_partition = records().all(|record| record.plan.clients.partition == plan.clients.partition);
+    let table =
+        scorer.and_then(|scorer| scorer.split()).map(|split| &split.table).filter(|_| has_one_partition);
+    let budget_examples = settings::budget(plan);
+    Comparison {
+        command: shell::own_command_line(),
+        model: if is_custom && !command.is_empty() { script_name(&command) } else { plan.model.name.clone() },
+        data: if is_custom { String::new() } else { data_name(plan) },
+        train_examples: plan.data.train_examples,
+        test_examples: scorer.filter(|_| validated == 0).map_or(0, |scorer| scorer.test().len() as u64),
+        evaluated_on,
+        partition: if is_custom { String::new() } else { plan.clients.partition.to_string() },
+        clients: plan.clients.count.into(),
+        workers: plan.cluster.workers.into(),
+        servers: plan.cluster.servers.into(),
+        target: study.target,
+        budget_passes: budget_examples
+            .map_or(f64::NAN, |examples| examples as f64 / plan.data.train_examples as f64),
+        budget_examples,
+        sweep: study.sweep.clone(),
+        class_counts: table
+            .iter()
+            .flat_map(|table| table.rows())
+            .map(|row| row.iter().copied().map(u64::from).collect())
+            .collect(),
+        unused_examples: table.map_or(0, |table| table.unused() as u64),
+        ..Comparison::default()
+    }
+}
+
+fn run_result(run: &mut Run, target: Option<f64>, datasets: &mut Datasets) -> RunResult {
+    match run {
+        Run::Recorded(record) => {
+            let scorer = datasets.of(&record.plan);
+            record.evaluate_final_model(scorer);
+            record.result(target, scorer.ok().map(majority_accuracy))
+        }
+        Run::NotStarted { seed, reason } => RunResult {
+            seed: *seed,
+            outcome: RunStatus::Failed { reason: reason.clone() },
+            best_accuracy: f64::NAN,
+            examples_per_s: f64::NAN,
+            staleness_mean: f64::NAN,
+            staleness_p95: f64::NAN,
+            ..RunResult::default()
+        },
+    }
+}
+
+/// A row without its runs. Its settings are those of its first run that has a summary.
+fn mode_result(row: &Row) -> ModeResult {
+    let plan = row.records().next().map(|record| &record.plan);
+    let ended = row.records().find_map(|record| Some((record, record.summary.as_ref()?)));
+    let sizes = ended.and_then(|(record, summary)| settings::batch_sizes(&record.plan, summary));
+    let lr = |plan: &Plan| plan.mode.local().map_or(plan.schedule.rate, |local| local.rate);
+    ModeResult {
+        name: row.name.clone(),
+        rate: plan.filter(|plan| !is_script_plan(plan)).map_or(f64::NAN, lr),
+        rate_was_chosen: row.has_own_lr,
+        tuning: row.tuning.clone(),
+        sweep_value: row.sweep_value.clone(),
+        batch_size: sizes.map(|(batch, _)| batch),
+        effective_batch_size: sizes.map(|(_, effective)| effective),
+        workers: plan.map_or(0, |plan| plan.cluster.workers.into()),
+        servers: plan.map_or(0, |plan| plan.cluster.servers.into()),
+        cores: ended
+            .and_then(|(_, summary)| summary.launcher.machine.as_ref())
+            .map(|machine| machine.cores.into()),
+        settings: ended.map(|(record, _)| record.settings()).unwrap_or_default(),
+        runs: Vec::new(),
+    }
+}
+
+/// The value of a setting, if all rows that have settings agree on it.
+fn shared<'a>(modes: &'a [ModeResult], name: &str) -> Option<&'a str> {
+    let mut values = modes.iter().filter(|mode| !mode.settings.is_empty()).map(|mode| mode.setting(name));
+    let first = values.next()??;
+    values.all(|value| value == Some(first)).then_some(first)
+}
+
+fn untuned_choice(modes: &[ModeResult]) -> RateChoice {
+    let mut rates = modes.iter().filter(|mode| !mode.rate.is_nan()).map(|mode| mode.rate);
+    match rates.next() {
+        None => RateChoice::Script,
+        Some(rate) if rates.all(|other| other == rate) => RateChoice::Common { rate },
+        Some(_) => RateChoice::PerMode,
+    }
+}
+
+fn emulation(modes: &[ModeResult]) -> String {
+    let describe = |name: &&str| match shared(modes, name) {
+        Some(value) => Some(format!("{name} {value}")),
+        None => modes
+            .iter()
+            .any(|mode| mode.setting(name).is_some())
+            .then(|| format!("{name} (differs between rows)")),
+    };
+    Vec::from_iter(EMULATED.iter().filter_map(describe)).join(", ")
+}
+
+/// Names as much of the model, the data and the partition as the rows share.
+fn title(comparison: &Comparison) -> String {
+    let Comparison { model, data, partition, modes, .. } = comparison;
+    let is_shared = |name| modes.iter().all(|mode| mode.settings.is_empty()) || shared(modes, name).is_some();
+    let mut title = if is_shared("model") { model.clone() } else { "Several models".to_owned() };
+    if !data.is_empty() && is_shared("data") {
+        title.push_str(&format!(" on {data}"));
+    }
+    if !partition.is_empty() && is_shared("partition") {
+        title.push_str(&format!(", {partition}"));
+    }
+    comparison.sweep.iter().fold(title, |title, sweep| format!("{title}, by {}", sweep.flag))
+}
+
+fn data_name(plan: &Plan) -> String {
+    let name = Path::new(&plan.data.path).file_stem().and_then(|name| name.to_str()).unwrap_or("the data");
+    if name == "mnist" { "MNIST".into() } else { name.into() }
+}
+
+/// What has distorted the times: overruns, other virtual machines, and restarted workers.
+fn timing_warnings(study: &Study) -> Vec<String> {
+    let stolen = |summary: &Summary| {
+        let fraction = summary.launcher.stolen_cpu_share.filter(|&fraction| fraction > STOLEN_MAX)?;
+        Some(format!("other virtual machines took {} of the CPU time", percent(fraction)))
+    };
+    let restarted = |summary: &Summary| {
+        summary
+            .launcher
+            .restarts
+            .iter()
+            .any(|&count| count > 0)
+            .then(|| "a worker died and was restarted".to_owned())
+    };
+    let name = |row: &Row| match study.sweep.as_ref().zip(row.sweep_value.as_ref()) {
+        Some((sweep, value)) => format!("{} at {}={value}", row.name, sweep.flag),
+        None => row.name.clone(),
+    };
+    let warn = |problem: fn(&Summary) -> Option<String>| {
+        let first_in = |row: &Row| {
+            row.records().find_map(|run| Some((name(row), run.plan.seed, problem(run.summary.as_ref()?)?)))
+        };
+        let found = Vec::from_iter(study.rows.iter().filter_map(first_in));
+        let ((name, seed, text), others) = found.split_first()?;
+        let others = match Vec::from_iter(others.iter().map(|(name, ..)| name)) {
+            names if names.is_empty() => String::new(),
+            names => format!(" This also happened in {}.", listed(&names)),
+        };
+        Some(format!("{name}, seed {seed}: {text}.{others}"))
+    };
+    [overrun_warning, stolen, restarted].into_iter().filter_map(warn).collect()
+}

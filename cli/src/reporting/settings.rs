@@ -1,0 +1,346 @@
+//! Lists the settings of a run, so that a report can show where runs differ.
+//!
+//! The parts of the plan are destructured in full, so a new field does not compile until it is listed here.
+
+use std::fmt::Display;
+
+use windlass_common::optimizer::Optimizer;
+use windlass_common::plan::{
+    Checkpoints, Clients, Cluster, Codecs, Data, Every, Fedavg, Heterogeneity, Interval, KEEP_ALL, LEASE_S,
+    LocalWork, LogKeeps, Membership, Mode, Model, OWN_MODEL, Plan, STALL_DEADLINE_S, Sampler,
+    StalenessScaling, StragglerWork, Training,
+};
+use windlass_common::records::Summary;
+use windlass_common::schedule::{Schedule, Shape};
+use windlass_report::{BUDGET_TOLERANCE, Setting, SettingKind};
+use windlass_worker::data::LABEL_COLUMN;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::config::budget::{batch_size, examples_in_epochs, planned_examples, pushes_per_update};
+use crate::run_dir::is_script_plan;
+use crate::ui::format::{counted, grouped};
+use crate::ui::shell;
+
+/// The batch size and the effective batch size. A script's are means that follow from its summary.
+pub(super) fn batch_sizes(plan: &Plan, summary: &Summary) -> Option<(u64, u64)> {
+    let takes_local_steps = plan.mode.local().is_some() || plan.training.interval.is_some();
+    if !is_script_plan(plan) {
+        let batch = batch_size(plan);
+        return Some((batch, if takes_local_steps { batch } else { batch * pushes_per_update(plan) }));
+    }
+    let mean = |count: u64| (count > 0 && !takes_local_steps).then(|| (summary.examples + count / 2) / count);
+    mean(summary.pushes.saturating_sub(summary.pushes_late + summary.pushes_void)).zip(mean(summary.steps))
+}
+
+/// The examples that a run was given. FedAvg's whole rounds count as its epochs if they are close to them.
+pub(super) fn budget(plan: &Plan) -> Option<u64> {
+    let (planned, in_epochs) = (planned_examples(plan)?, examples_in_epochs(plan));
+    let is_close = planned.max(in_epochs) as f64 <= planned.min(in_epochs) as f64 * BUDGET_TOLERANCE;
+    Some(if is_close { in_epochs } else { planned })
+}
+
+/// Every setting that applies to a run, except its name and its seed. Those that are off are omitted.
+pub(crate) fn of_run(plan: &Plan, summary: &Summary) -> Vec<Setting> {
+    let Plan {
+        format: _,
+        name: _,
+        seed: _,
+        log,
+        mode,
+        cluster,
+        clients,
+        heterogeneity,
+        training,
+        codecs,
+        optimizer,
+        schedule,
+        checkpoints,
+        data,
+        model,
+    } = plan;
+    let mut list =
+        List { settings: Vec::new(), kind: SettingKind::Training, is_script: is_script_plan(plan) };
+    if let Some((batch, effective)) = batch_sizes(plan, summary) {
+        // A script's sizes are measured, and vary a little with its last batches.
+        let (name, kind) = if list.is_script {
+            ("mean batch size", SettingKind::Derived)
+        } else {
+            ("batch-size", list.kind)
+        };
+        list.of(kind).add(name, batch);
+        list.of(SettingKind::Derived).add("effective batch size", effective);
+    }
+    list.of(SettingKind::Training).optimizers(plan, optimizer, schedule);
+    list.mode(mode);
+    list.training(plan, training, *codecs);
+    list.of(SettingKind::Model).model(model, summary);
+    list.of(SettingKind::Data).data(data, clients, mode);
+    list.of(SettingKind::Cluster).cluster(cluster, summary);
+    list.emulation(heterogeneity);
+    list.of(SettingKind::Training).operations(cluster, checkpoints, *log);
+    list.settings
+}
+
+struct List {
+    settings: Vec<Setting>,
+    /// The kind of the settings that are added next.
+    kind: SettingKind,
+    /// Whether the plan has only placeholders for what a script decides.
+    is_script: bool,
+}
+
+impl List {
+    fn of(&mut self, kind: SettingKind) -> &mut Self {
+        self.kind = kind;
+        self
+    }
+
+    fn add(&mut self, name: &str, value: impl Display) {
+        self.settings.push(Setting { name: name.to_owned(), value: value.to_string(), kind: self.kind });
+    }
+
+    fn add_some(&mut self, name: &str, value: Option<impl Display>) {
+        value.into_iter().for_each(|value| self.add(name, value));
+    }
+
+    fn add_unless<T: Display + PartialEq>(&mut self, name: &str, value: T, off: T) {
+        self.add_some(name, (value != off).then_some(value));
+    }
+
+    fn optimizers(
+        &mut self,
+        plan: &Plan,
+        optimizer: &Optimizer,
+        Schedule { rate, warm_up, shape }: &Schedule,
+    ) {
+        let has_defaults = optimizer.name().parse().is_ok_and(|default: Optimizer| default == *optimizer);
+        let optimizer = if has_defaults { optimizer.name().to_owned() } else { optimizer.to_string() };
+        let names = match plan.mode.local() {
+            Some(local) => {
+                if !self.is_script {
+                    self.add("lr", local.rate);
+                    self.add("optimizer", "sgd");
+                }
+                ["server-lr", "server optimizer", "server schedule", "server warmup"]
+            }
+            None if plan.training.interval.is_some() => {
+                ["outer lr", "outer optimizer", "outer schedule", "outer warmup"]
+            }
+            None if self.is_script => {
+                return self.add_unless("optimizer on the servers", optimizer.as_str(), "sgd");
+            }
+            None => ["lr", "optimizer", "schedule", "warmup"],
+        };
+        self.add(names[0], rate);
+        self.add(names[1], optimizer);
+        self.add_unless(names[2], shape, &Shape::Constant);
+        self.add_unless(names[3], *warm_up, 0.0);
+    }
+
+    fn mode(&mut self, mode: &Mode) {
+        self.add_some("compensate", mode.compensation());
+        self.add_unless("in-flight", mode.in_flight(), 1);
+        let scaling = match mode {
+            Mode::Sync { backup } => return self.add_unless("backup", *backup, 0),
+            Mode::Async { scaling, compensation: _, in_flight: _ } | Mode::Fedasync { scaling, local: _ } => {
+                *scaling
+            }
+            Mode::Ssp { staleness, scaling, compensation: _, in_flight: _ } => {
+                self.add("staleness", staleness.map_or("inf".to_owned(), |bound| bound.to_string()));
+                *scaling
+            }
+            Mode::Softsync { buffer, scaling, stale: _ } | Mode::Fedbuff { buffer, scaling, local: _ } => {
+                self.add("buffer", buffer);
+                *scaling
+            }
+            Mode::Fedavg(fedavg) => {
+                self.rounds(fedavg);
+                StalenessScaling::None
+            }
+        };
+        self.add_unless("staleness-scaling", scaling, StalenessScaling::None);
+        if let (Some(local), false) = (mode.local(), self.is_script) {
+            self.local_work(local);
+        }
+    }
+
+    fn rounds(&mut self, fedavg: &Fedavg) {
+        let Fedavg { rounds, cohort, asked, quorum, deadline_ms, sampler, weights, hosting, local: _ } =
+            fedavg;
+        self.of(if self.is_script { SettingKind::Training } else { SettingKind::Derived })
+            .add("rounds", rounds);
+        self.of(SettingKind::Training).add("cohort", cohort);
+        self.add_unless("ask", asked, cohort);
+        self.add_unless("quorum", quorum, cohort);
+        self.add_some("round-deadline", deadline_ms.map(|ms| format!("{ms}ms")));
+        match sampler {
+            Sampler::Uniform => {}
+            Sampler::BySize => self.add("sampler", "by-size"),
+            Sampler::RoundRobin => self.add("sampler", "round-robin"),
+            Sampler::List { rounds } => self.add("sampler", format!("list {}", digest(rounds))),
+        }
+        self.add_unless("client-weighting", word(weights), word(&windlass_common::plan::Weights::default()));
+        self.add_unless("hosting", word(hosting), word(&windlass_common::plan::Hosting::default()));
+    }
+
+    fn local_work(&mut self, local: &LocalWork) {
+        let &LocalWork {
+            passes,
+            steps,
+            batch: _,
+            rate: _,
+            rate_decay,
+            momentum,
+            weight_decay,
+            clip_norm,
+            proximal,
+            stragglers,
+            straggler_work,
+        } = local;
+        match steps {
+            Some(steps) => self.add("local-steps", steps),
+            None => self.add("local-epochs", passes),
+        }
+        self.add_unless("local-lr-decay", rate_decay, 1.0);
+        self.add_unless("local-momentum", momentum, 0.0);
+        self.add_unless("local-weight-decay", weight_decay, 0.0);
+        self.add_some("clip-norm", clip_norm);
+        self.add_unless("proximal", proximal, 0.0);
+        self.add_unless("stragglers", stragglers, 0.0);
+        self.add_some("straggler-work", (straggler_work == StragglerWork::Dropped).then_some("dropped"));
+    }
+
+    fn training(&mut self, plan: &Plan, training: &Training, Codecs { push, pull }: Codecs) {
+        let &Training { batch: _, passes: _, compute_threads, evaluate_every, overlap, interval } = training;
+        if let Some(Interval { every, in_flight }) = interval {
+            self.add("sync-every", every);
+            self.add_unless("in-flight", in_flight, 1);
+        }
+        self.add_unless("push-codec", push, Codecs::default().push);
+        self.add_unless("pull-codec", pull, Codecs::default().pull);
+        self.add_unless("no-overlap", !overlap, false);
+        self.of(SettingKind::Derived).add(
+            "evaluate-every",
+            match plan.mode {
+                _ if evaluate_every > plan.goal().total() || evaluate_every == i64::MAX as u64 => {
+                    "only at the end".to_owned()
+                }
+                Mode::Fedavg(_) => counted(evaluate_every, "round"),
+                _ => counted(evaluate_every, "example"),
+            },
+        );
+        self.of(SettingKind::Budget)
+            .add_some("budget", budget(plan).map(|examples| counted(examples, "example")));
+        self.of(SettingKind::Cluster).add_unless("compute-threads", compute_threads, 1);
+    }
+
+    fn model(&mut self, Model { name, variables, updates: _, untrained }: &Model, summary: &Summary) {
+        if name == OWN_MODEL {
+            // A script names its arrays differently in federated modes, so only their shapes count.
+            let shapes = Vec::from_iter(variables.iter().map(|variable| &variable.shape));
+            let parameters: u64 = shapes.iter().map(|shape| shape.iter().product::<u64>()).sum();
+            self.add(
+                "model",
+                format!("{} parameters ({})", grouped(parameters), digest(&(shapes, untrained))),
+            );
+        } else {
+            self.add("model", name);
+        }
+        let command = Vec::from_iter(summary.launcher.command.iter().map(|word| shell::word(word))).join(" ");
+        self.add_unless("command", command.as_str(), "");
+        self.add_some("script hash", summary.launcher.script_hash.as_ref());
+        self.add_some("init-from", summary.launcher.init_from.as_ref());
+    }
+
+    fn data(&mut self, data: &Data, clients: &Clients, mode: &Mode) {
+        let Data { path, label_column, validation, train_examples, fingerprint, schema } = data;
+        let Clients { count, partition, held_out, feature_noise, sizes: _ } = clients;
+        if self.is_script {
+            self.add_unless("examples per epoch", *train_examples, 1);
+            return self.add_some("clients", mode.local().map(|_| count));
+        }
+        // The fingerprint covers the labels and the features, wherever a copy of the data is.
+        self.add(
+            "data",
+            if fingerprint.is_empty() {
+                format!("{path} (not verified)")
+            } else {
+                format!("fingerprint {fingerprint}")
+            },
+        );
+        self.add_unless("label-column", label_column.as_str(), LABEL_COLUMN);
+        self.add_unless("drop-column", schema.dropped.join(", ").as_str(), "");
+        self.add_some("decimal", schema.decimal.as_ref().map(word));
+        self.add_some("missing", schema.missing.as_ref().map(|_| "mean"));
+        self.add_some("scale", schema.scale.as_ref().map(digest));
+        self.add_unless("validation", *validation, 0);
+        self.add("partition", partition);
+        self.add_unless("client-holdout", *held_out, 0.0);
+        self.add_unless("feature-noise", *feature_noise, 0.0);
+        // Evenly shuffled data is the same data for any number of clients.
+        let is_even = *partition == windlass_common::plan::Partition::Iid && *feature_noise == 0.0;
+        self.of(if is_even { SettingKind::Training } else { SettingKind::Data }).add("clients", count);
+    }
+
+    fn cluster(&mut self, cluster: &Cluster, summary: &Summary) {
+        self.add("workers", cluster.workers);
+        self.add("servers", cluster.servers);
+        self.add_unless("shards-per-server", cluster.shards_per_server, 1);
+        self.add_unless("replicas", cluster.replicas, 0);
+        let machine = summary.launcher.machine.as_ref();
+        self.add_some("machine", machine.map(|it| format!("{}, {}", it.cpu, counted(it.cores, "core"))));
+    }
+
+    fn emulation(&mut self, emulation: &Heterogeneity) {
+        let &Heterogeneity { step_time, slow_workers, slow_factor, slow_pattern, dropout, link_rate } =
+            emulation;
+        self.add_some("step-time", step_time);
+        if slow_workers > 0 {
+            self.add("slow-workers", slow_workers);
+            self.add("slow-factor", slow_factor);
+            self.add("slow-pattern", slow_pattern);
+        }
+        self.add_unless("client-dropout", dropout, 0.0);
+        self.add_some("link-rate", link_rate);
+    }
+
+    fn operations(&mut self, cluster: &Cluster, &Checkpoints { every, keep }: &Checkpoints, log: LogKeeps) {
+        let &Cluster {
+            servers: _,
+            shards_per_server: _,
+            replicas: _,
+            workers: _,
+            membership,
+            join_deadline_s,
+            rejoin_deadline_s,
+            lease_s,
+            stall_deadline_s,
+        } = cluster;
+        if let Membership::Elastic { workers_max } = membership {
+            self.add("membership", "elastic");
+            self.add("workers-max", workers_max);
+        }
+        let defaults = crate::args::default_training_flags().cluster;
+        for (name, seconds, default) in [
+            ("join-timeout", join_deadline_s, defaults.join_timeout),
+            ("rejoin-timeout", rejoin_deadline_s, defaults.rejoin_timeout),
+            ("lease", lease_s, LEASE_S),
+            ("stall-timeout", stall_deadline_s, STALL_DEADLINE_S),
+        ] {
+            self.add_some(name, (seconds != default).then(|| format!("{seconds}s")));
+        }
+        self.add_unless("checkpoint-every", every, Every::Never);
+        self.add_some("keep", (keep == KEEP_ALL).then_some("all"));
+        self.add_some("log", (log == LogKeeps::All).then_some("all"));
+    }
+}
+
+/// The name that a plan has for a variant.
+fn word(variant: &impl serde::Serialize) -> String {
+    serde_json::to_string(variant).unwrap_or_default().trim_matches('"').to_owned()
+}
+
+/// Eight digits that tell apart values that are too long to show.
+fn digest(value: &impl serde::Serialize) -> String {
+    format!("#{:08x}", xxh3_64(&serde_json::to_vec(value).unwrap_or_default()) as u32)
+}

@@ -1,0 +1,92 @@
+//! Reads from a run's event log when it trained, and what it had cost at each evaluation point.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use windlass_common::records::{EvaluationPoint, Event, EventLine};
+use windlass_ps::is_about_push;
+
+use crate::run_dir::EVENTS_FILE;
+use crate::run_dir::tail::Tail;
+
+/// The parts of an event log that a report uses. Times are microseconds since 1970.
+#[derive(Debug, Default)]
+pub(super) struct Timeline {
+    pub(super) started_us: Option<u64>,
+    /// From the last activity before each stop or recovery to the start after it.
+    pauses: Vec<(u64, u64)>,
+    /// The time and the cost of each evaluation point. After a rollback, the later one counts.
+    points: BTreeMap<u64, (u64, EvaluationPoint)>,
+    /// The time of the last sign of training, or the line about a push if that came later.
+    last_activity_us: u64,
+    last_push: String,
+}
+
+impl Timeline {
+    /// A log that is missing or unreadable gives an empty timeline.
+    pub(super) fn read(run: &Path) -> Self {
+        let mut log = Tail::new(run.join(EVENTS_FILE));
+        log.follow(Self::add);
+        log.state
+    }
+
+    fn add(&mut self, text: &str) {
+        // Nearly all lines are about pushes, so they are parsed only if a pause follows.
+        if is_about_push(text.as_bytes()) {
+            return text.clone_into(&mut self.last_push);
+        }
+        let Ok(EventLine { at_us, event }) = serde_json::from_str(text) else { return };
+        match event {
+            Event::Started if self.started_us.is_some() => {
+                let push_us = serde_json::from_str(&self.last_push).map_or(0, |push: EventLine| push.at_us);
+                self.pauses.push((self.last_activity_us.max(push_us).min(at_us), at_us));
+            }
+            Event::Started => self.started_us = Some(at_us),
+            Event::EvaluationPoint(point) => _ = self.points.insert(point.point, (at_us, point)),
+            Event::Progress(_) => {}
+            _ => return,
+        }
+        self.last_activity_us = at_us;
+    }
+
+    /// Whether the run was resumed, or recovered from a lost server. Servers then count their bytes from zero.
+    pub(super) fn has_pauses(&self) -> bool {
+        !self.pauses.is_empty()
+    }
+
+    pub(super) fn point(&self, point: u64) -> Option<(u64, EvaluationPoint)> {
+        self.points.get(&point).copied()
+    }
+
+    /// The seconds of training between two times.
+    pub(super) fn seconds(&self, from_us: u64, to_us: u64) -> f64 {
+        let within = |&(from, to): &(u64, u64)| to.min(to_us).saturating_sub(from.max(from_us));
+        to_us.saturating_sub(from_us).saturating_sub(self.pauses.iter().map(within).sum()) as f64 / 1e6
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use windlass_common::records::{CurvePoint, PushRecord};
+
+    use super::*;
+
+    #[test]
+    fn the_time_between_a_stop_and_a_resume_does_not_count() {
+        let mut timeline = Timeline::default();
+        for (second, event) in [
+            (10, Event::Started),
+            (11, Event::Progress(CurvePoint::default())),
+            (13, Event::Applied(PushRecord::default())),
+            (14, Event::Ended { reason: "interrupted".into() }),
+            (100, Event::Started),
+        ] {
+            timeline.add(&serde_json::to_string(&EventLine { at_us: second * 1_000_000, event }).unwrap());
+        }
+        assert!(timeline.has_pauses());
+        assert_eq!(
+            [12, 13, 102].map(|second| timeline.seconds(10_000_000, second * 1_000_000)),
+            [2.0, 3.0, 5.0]
+        );
+    }
+}

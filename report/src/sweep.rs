@@ -1,0 +1,107 @@
+//! Arranges the rows of a sweep by value and by mode, and computes how throughput scales with workers.
+
+use crate::data::{Comparison, ModeResult, Sweep};
+use crate::series::Series;
+use crate::statistics::Mean;
+
+/// One mode over all values of a sweep.
+#[derive(Debug)]
+pub(crate) struct Line<'a> {
+    pub(crate) name: String,
+    /// The mode's first row, which decides its color and marker.
+    pub(crate) first: &'a Series<'a>,
+    /// The row at each value of the sweep.
+    pub(crate) rows: Vec<Option<&'a Series<'a>>>,
+}
+
+/// How much faster a row is than the same mode with the fewest workers.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Scaling {
+    /// The ratio of the throughputs.
+    pub(crate) speedup: f64,
+    /// That ratio, divided by the ratio of the workers.
+    pub(crate) efficiency: f64,
+}
+
+impl Sweep {
+    pub(crate) fn is_over_workers(&self) -> bool {
+        self.flag == "workers"
+    }
+}
+
+/// The comparison at each value of its sweep, with that value. Without a sweep, it is the only part.
+pub(crate) fn parts(comparison: &Comparison) -> Vec<(Option<&str>, Comparison)> {
+    let Some(sweep) = &comparison.sweep else { return vec![(None, comparison.clone())] };
+    let empty = Comparison { sweep: None, modes: Vec::new(), ..comparison.clone() };
+    let part = |value: &str| {
+        let modes = comparison.modes.iter().filter(|mode| mode.sweep_value.as_deref() == Some(value));
+        let modes: Vec<ModeResult> = modes.cloned().collect();
+        Comparison { modes, ..empty.clone() }
+    };
+    sweep.values.iter().map(|value| (Some(value.as_str()), part(value))).collect()
+}
+
+/// One line per mode. If a mode has several rows at one value, each starts its own line.
+pub(crate) fn lines<'a>(sweep: &Sweep, all: &'a [Series<'a>]) -> Vec<Line<'a>> {
+    let mut lines: Vec<Line> = Vec::new();
+    for one in all {
+        let is_own = |value: &String| Some(value) == one.mode.sweep_value.as_ref();
+        let Some(place) = sweep.values.iter().position(is_own) else { continue };
+        let has_room = |line: &Line| line.first.name == one.name && line.rows[place].is_none();
+        let index = lines.iter().position(has_room).unwrap_or_else(|| {
+            let is_further = lines.iter().any(|line| line.first.name == one.name);
+            let name =
+                if is_further { format!("{} (lr {})", one.name, one.rate()) } else { one.name.clone() };
+            lines.push(Line { name, first: one, rows: vec![None; sweep.values.len()] });
+            lines.len() - 1
+        });
+        lines[index].rows[place] = Some(one);
+    }
+    lines
+}
+
+/// The mean throughput of a row's completed runs, in examples per second.
+pub(crate) fn throughput(one: &Series) -> Option<Mean> {
+    one.over_completed(|run| run.examples_per_s)
+}
+
+impl<'a> Line<'a> {
+    /// The rows that have a throughput.
+    pub(crate) fn measured(&self) -> impl Iterator<Item = &'a Series<'a>> {
+        self.rows.iter().flatten().copied().filter(|one| throughput(one).is_some())
+    }
+
+    /// The measured row with the fewest workers, which the others are compared with.
+    pub(crate) fn base(&self) -> Option<&'a Series<'a>> {
+        self.measured().min_by_key(|one| one.mode.workers)
+    }
+
+    pub(crate) fn scaling(&self, one: &Series) -> Option<Scaling> {
+        let base = self.base()?;
+        let speedup = throughput(one)?.value / throughput(base)?.value;
+        Some(Scaling { speedup, efficiency: speedup * base.mode.workers as f64 / one.mode.workers as f64 })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::data::Outcome;
+    use crate::sample;
+    use crate::series::series;
+
+    #[test]
+    fn scaling_is_relative_to_the_fewest_workers_that_completed() {
+        let mut comparison = sample::sweep(&[8, 1, 2], 1);
+        for (row, examples_per_s) in [(0, 450.0), (2, 100.0), (4, 150.0)] {
+            comparison.modes[row].runs[0].examples_per_s = examples_per_s;
+        }
+        let at_eight = |comparison: &Comparison| {
+            let all = series(comparison);
+            lines(comparison.sweep.as_ref().unwrap(), &all)[0].scaling(&all[0]).unwrap()
+        };
+        assert_eq!(at_eight(&comparison), Scaling { speedup: 4.5, efficiency: 0.5625 });
+        comparison.modes[2].runs[0].outcome = Outcome::TimedOut { after_s: 1 };
+        assert_eq!(at_eight(&comparison), Scaling { speedup: 3.0, efficiency: 0.75 });
+    }
+}
