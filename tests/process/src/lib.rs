@@ -159,7 +159,9 @@ impl Running {
             }
             std::thread::sleep(LOOK);
         };
+        let exited = Instant::now();
         let (stdout, stderr) = (self.text(true), self.text(false));
+        assert!(exited.elapsed() < HANG, "a child of {} has outlived it\n{stdout}\n{stderr}", self.what);
         Ended { code: status.code(), stdout, stderr, took: start.elapsed() }
     }
 
