@@ -1,32 +1,46 @@
 #!/usr/bin/env bash
-# Builds Windlass and compares five modes on MNIST, partitioned evenly (iid) and by class (shards:2).
+# Builds Windlass and compares training modes on MNIST, with a tuned learning rate for each mode.
 #
 # Usage: scripts/compare.sh [--long] [flags of `windlass compare`]
 #
-# By default it uses learning rates that were tuned in advance, and takes under ten minutes on two cores.
-# With --long it tunes each mode's learning rate and runs three seeds, which takes about half an hour.
+# By default it compares five modes on IID and on non-IID data, which takes about three minutes on two cores.
+# With --long it runs the four experiments of docs/guides/sync-async-or-fedavg.md, which takes about 45 minutes.
+# Your flags replace those below. The reports go to runs/compare-*, and an interrupted comparison resumes.
 set -euo pipefail
-source "$(dirname "${BASH_SOURCE[0]}")/build.sh"
 
 long=false
-if [ "${1:-}" = --long ]; then
-    long=true
-    shift
-fi
+case "${1:-}" in
+    -h | --help) sed -n '2,/^set /s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"; exit 0 ;;
+    --long) long=true; shift ;;
+esac
+given=("$@")
+source "$(dirname "${BASH_SOURCE[0]}")/build.sh"
 
-# compare PARTITION TARGET_ACCURACY LEARNING_RATES [FLAG]...
+# compare NAME [FLAG VALUE]...
 compare() {
-    local partition="$1" accuracy="$2" tuning=(--mode-lrs "$3") out="runs/compare-2nn-${1//:/-}"
-    shift 3
-    if "$long"; then
-        tuning=(--lr auto --seeds 3)
-        out="$out-long"
-    fi
-    echo "== $partition" >&2
-    "$target/release/windlass" compare --modes sync,async,ssp:4,fedavg,fedbuff:2 --model 2nn --clients 100 \
-        --partition "$partition" --target "$accuracy" --workers 2 --servers 1 --out "$out" "${tuning[@]}" "$@"
+    local flags=()
+    echo "== $1" >&2
+    set -- --out "runs/compare-$1" "${@:2}" --servers 1 --lr auto
+    while (($#)); do
+        [[ " ${given[*]:-} " == *" $1"[\ =]* ]] || flags+=("$1" "$2")
+        shift 2
+    done
+    "$target/release/windlass" compare "${flags[@]}" ${given[@]+"${given[@]}"}
 }
 
-# These are the learning rates that `--lr auto` chose with seed 1.
-compare iid 0.97 sync=0.464,async=0.215,ssp:4=0.215,fedavg=0.215,fedbuff:2=0.215 "$@"
-compare shards:2 0.9 sync=0.464,async=0.215,ssp:4=0.215,fedavg=0.215,fedbuff:2=0.1 "$@"
+if ! "$long"; then
+    short=(--modes "sync,async,ssp:4,fedavg,fedbuff:2" --model 2nn --workers 2 --clients 100 --epochs 4)
+    compare 2nn-iid "${short[@]}" --partition iid --target 0.95
+    compare 2nn-shards-2 "${short[@]}" --partition shards:2 --target 0.85
+    exit
+fi
+
+# The model is small, so that two cores can serve eight workers within the emulated step time. With eight workers, each
+# has the data of one client, so every mode sees the same skew.
+common=(--model mlp:784-64-10 --clients 8 --fraction 1 --local-steps 10 --epochs 3 --seeds 3)
+modes="sync,async,fedavg"
+compare workers "${common[@]}" --modes "$modes" --step-time exp:10ms --target 0.93 --vary workers=1,2,4,8
+common+=(--workers 8 --step-time const:10ms)
+compare stragglers "${common[@]}" --modes "$modes,sync:1" --slow-workers 1 --target 0.93 --vary slow-factor=1,2,4,8
+compare non-iid "${common[@]}" --modes "$modes" --vary partition=iid,dirichlet:0.5,dirichlet:0.1,shards:2
+compare links "${common[@]}" --modes "$modes" --target 0.93 --vary link-rate=50mbit,200mbit,1gbit
