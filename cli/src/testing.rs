@@ -8,6 +8,9 @@ use windlass_common::plan::{
 use windlass_common::wire::{CheckpointStatus, Checkpointed, Meter, Phase, Status};
 use windlass_worker::models::by_name;
 
+use crate::args::{self, Command};
+use crate::config::{ModelSpec, RunConfig};
+
 /// A valid plan for tests.
 pub(crate) fn plan_of_model(model: &str, servers: u32, shards_per_server: u32) -> Plan {
     let plan = Plan {
@@ -34,6 +37,7 @@ pub(crate) fn plan_of_model(model: &str, servers: u32, shards_per_server: u32) -
             passes: 8.0,
             compute_threads: 1,
             interval: None,
+            share: None,
             evaluate_every: 600,
             overlap: true,
         },
@@ -53,6 +57,21 @@ pub(crate) fn plan_of_model(model: &str, servers: u32, shards_per_server: u32) -
     };
     plan.check().unwrap();
     plan
+}
+
+/// What a script with this strategy declares.
+pub(crate) fn script_spec(share: &str) -> ModelSpec {
+    let line =
+        format!(r#"{{"variables": [["w", [999]]], "examples": 600, "evaluates": true, "share": "{share}"}}"#);
+    serde_json::from_str(&line).unwrap()
+}
+
+/// The plan of `windlass train` with these flags, for a script with this strategy.
+pub(crate) fn script_plan(flags: &str, share: &str) -> Plan {
+    let (command, given) =
+        args::parse(format!("windlass train {flags} -- script").split_whitespace()).unwrap();
+    let Command::Train(train) = command else { unreachable!() };
+    RunConfig::new(&train.source, given).unwrap().plan("run", Some(&script_spec(share))).unwrap().plan
 }
 
 /// A status in training; 100 examples are a step, and each example is 4 bytes on the wire.

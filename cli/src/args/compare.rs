@@ -17,8 +17,8 @@ pub(crate) struct CompareFlags {
     /// Modes to compare, such as sync,async,fedavg
     ///
     /// Some modes take a parameter: sync:BACKUP, ssp:STALENESS, softsync:BUFFER, batchsync:BUFFER,
-    /// fedbuff:BUFFER and, for scripts, diloco:STEPS. The default is sync,async,ssp:4,fedavg,fedbuff, without the federated
-    /// modes for a script.
+    /// fedbuff:BUFFER and, for scripts, diloco:STEPS. The default is sync,async,ssp:4,fedavg,fedbuff, without
+    /// fedbuff for a script. A script trains for its own number of epochs in every mode.
     #[arg(
         long,
         value_name = "MODES",
@@ -66,7 +66,7 @@ pub(crate) struct CompareFlags {
     /// Skip the baselines
     ///
     /// The baselines are one worker that trains on the pooled data, and clients that each train alone. For a script, the baseline is a
-    /// single worker.
+    /// single worker with all the data.
     #[arg(long)]
     pub(crate) no_baselines: bool,
     /// Output directory [default: runs/compare-...]

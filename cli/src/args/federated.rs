@@ -27,6 +27,8 @@ pub(crate) struct FederatedFlags {
     /// lognormal:SIGMA       Draw the clients' sizes.
     /// column:NAME           Make one client per value of a CSV column.
     /// own                   Let each worker use its own data.
+    ///
+    /// With a script, each worker is one client, and column:NAME is not available.
     #[arg(long, value_name = "RULE", default_value = "iid", verbatim_doc_comment)]
     pub(crate) partition: Partition,
     /// Fraction of each client's examples to hold out for per-client evaluation
@@ -63,9 +65,13 @@ pub(crate) struct FederatedFlags {
     #[arg(long, value_name = "RULE", default_value = "uniform", value_parser = values::sampler)]
     pub(crate) sampler: Sampler,
     /// How to weight clients in the average [default: examples; uniform with --sampler by-size]
+    ///
+    /// The default is also uniform for a script that uses --sync-every and does not know the size of its data.
     #[arg(long, alias = "weights", value_name = "RULE", value_enum)]
     pub(crate) client_weighting: Option<WeightingFlag>,
     /// How to assign clients to workers [default: balanced; fixed with --slow-workers or --partition own]
+    ///
+    /// Scripts require fixed, unless they call train_clients and their clients have no state.
     #[arg(long, value_name = "RULE", value_enum)]
     pub(crate) hosting: Option<HostingFlag>,
     /// Local epochs per client update

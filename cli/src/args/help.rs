@@ -43,7 +43,7 @@ const EXAMPLES: [(&str, &str); 15] = [
         "windlass compare --modes sync,async,fedavg --epochs 2 --target 0.95
          windlass compare --lr auto --seeds 3 --partition shards:2
          windlass compare --vary workers=1,2,4,8 --step-time exp:20ms --epochs 0.5
-         windlass compare --modes sync,async --workers 4 -- python train.py",
+         windlass compare --modes sync,async,fedavg --workers 4 -- python train.py",
     ),
     (
         "report",
@@ -163,7 +163,7 @@ fn adapt(command: &str, flag: Arg) -> Arg {
         ("compare", "evaluate_every") => described(
             flag,
             "Examples between evaluations, or rounds if fedavg is the only mode [default: a tenth of an epoch, but \
-             20 to 200 evaluations]",
+             20 to 200 evaluations]. Among other modes, a script's fedavg is evaluated after each round",
         ),
         ("compare", "schedule") => described(
             flag,

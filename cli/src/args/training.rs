@@ -91,7 +91,7 @@ pub(crate) struct ModeFlags {
     /// Local steps, or time such as 60s, between synchronizations of a script [default: every step]
     ///
     /// Workers push the change in their parameters, and the servers apply it with --optimizer and --lr as the
-    /// outer optimizer.
+    /// outer optimizer. In federated modes, the default is one epoch.
     #[arg(long, alias = "every", value_name = "STEPS|TIME", value_parser = values::sync_interval)]
     pub(crate) sync_every: Option<Every>,
 }
@@ -174,6 +174,8 @@ pub(crate) struct OptimizationFlags {
     ///
     /// In federated modes, --local-lr sets the clients' learning rate. The server's default is 1 in fedavg and
     /// fedbuff. In fedasync it is the mixing weight, with a default of 0.6.
+    ///
+    /// A script sets its own learning rate. This flag then only applies with --sync-every or in federated modes.
     #[arg(long, aliases = ["rate", "learning-rate"], allow_negative_numbers = true, value_name = "LR")]
     pub(crate) lr: Option<LearningRate>,
     /// sgd, momentum, adam, adamw, ...

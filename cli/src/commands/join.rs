@@ -3,8 +3,6 @@
 use std::path::Path;
 use std::time::SystemTime;
 
-use windlass_common::plan::Goal;
-
 use super::train;
 use crate::args::{Given, JoinFlags};
 use crate::config::RunConfig;
@@ -75,15 +73,10 @@ fn report_complete(config: &RunConfig, directory: &Path, node: &Node) -> Outcome
     }
 }
 
-/// Without rounds, a run stops at its target by way of a checkpoint, and tells the other ranks through a file.
+/// Lets every rank reject `--target` at once. For a script, only rank 0 can, once it knows the strategy.
 fn check_target(config: &RunConfig, run: &Path, node: &Node, options: &LaunchOptions) -> Outcome<()> {
-    if options.target.is_none() || node.shares_directory() {
+    if options.target.is_none() || node.shares_directory() || config.workload.script().is_some() {
         return Ok(());
     }
-    let plan = read_plan(&run.join(PLAN_FILE)).or_else(|_| config.draft("run"))?;
-    match plan.goal() {
-        Goal::Rounds(_) => Ok(()),
-        Goal::Examples(_) => Err(Failure::usage("with `--coordinator`, `--target` requires `--mode fedavg`")
-            .with_hint("in other modes, the nodes need a shared run directory to stop early")),
-    }
+    node.check_target(&read_plan(&run.join(PLAN_FILE)).or_else(|_| config.draft("run"))?)
 }

@@ -119,7 +119,7 @@ fn rows(records: Vec<(Vec<Setting>, RunRecord)>, sweep: Option<&Sweep>) -> Vec<R
         });
         let index = index.unwrap_or_else(|| {
             let tuning = record.tuning();
-            let row = Row { name, sweep_value, has_own_lr: tuning.is_some(), tuning, runs: Vec::new() };
+            let row = Row { name, sweep_value, has_own_lr: tuning.is_some(), tuning, ..Row::default() };
             rows.push((settings, Vec::new(), row));
             rows.len() - 1
         });

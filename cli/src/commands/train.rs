@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use windlass_common::optimizer::{Momentum, Optimizer};
-use windlass_common::plan::Plan;
+use windlass_common::plan::{Mode, Plan, Share};
 use windlass_common::records::Summary;
 
 use crate::args::TrainFlags;
@@ -42,13 +42,16 @@ pub(super) async fn launch(
     with_dashboard: bool,
     interrupts: &mut Interrupts,
 ) -> Outcome<()> {
-    let (started, is_json) = (options.started, options.json);
+    let (started, is_json, is_quiet) = (options.started, options.json, options.quiet);
     // A command that names its run directory cannot be repeated as it is, because the directory is then taken.
     let is_repeatable = matches!(start, Start::New { name: None, directory: None });
     let is_resumed = matches!(start, Start::Resume(_));
     let target = options.target_argument();
     let run = launcher::prepare(config, start, options, interrupts).await?;
     let (plan, directory) = (run.planned.plan.clone(), run.directory.clone());
+    if let Some(line) = describe_strategy(&plan).filter(|_| !is_quiet) {
+        remark(&line);
+    }
     if with_dashboard {
         remark(&format!(
             "dashboard: {}",
@@ -83,6 +86,27 @@ pub(super) async fn launch(
         "{name}, {}, {servers}, {workers}: finished in {elapsed}\n{table}\n{next_steps}",
         plan.mode
     ))
+}
+
+/// Names a script's strategy. In sync, users expect the result of one process, so it adds how the result differs.
+fn describe_strategy(plan: &Plan) -> Option<String> {
+    let share = plan.training.share?;
+    let is_sync = matches!(plan.mode, Mode::Sync { .. }) && plan.training.interval.is_none();
+    let description = match (share, is_sync) {
+        (Share::Average, _) => "workers average their gradients, and each runs the script's optimizer",
+        (Share::Updates, false) => {
+            "workers run the script's optimizer and push the change in their parameters"
+        }
+        (Share::Updates, true) => {
+            "workers run the script's optimizer and average the changes; with an adaptive optimizer, the result \
+             differs from that of one process with the joined batch"
+        }
+        (Share::Gradients, false) => "workers push gradients, and the servers run the optimizer",
+        (Share::Gradients, true) => {
+            "workers push gradients, and the servers run the optimizer; clipping applies to each worker's gradient"
+        }
+    };
+    Some(format!("strategy: share=\"{share}\" ({description})"))
 }
 
 /// The command that repeats a run which is not a script. `target` is its `--target` flag, if any.

@@ -58,8 +58,8 @@ impl Conditions {
         let workload = workload(&flags.training, None)?;
         let mut modes = flags.modes.clone();
         if workload.script().is_some() && !given.has("modes") {
-            // Few scripts are written for federated clients.
-            modes.retain(|mode| !mode.name.is_federated());
+            // Each worker is one client, so the default buffer would wait for all of them, much as fedavg does.
+            modes.retain(|mode| mode.name != ModeName::Fedbuff);
         }
         if workload.script().is_none() && modes.iter().any(|mode| mode.name == ModeName::Diloco) {
             return Err(Failure::usage("diloco requires a script")
@@ -137,11 +137,11 @@ impl Conditions {
             Some(lr) if mode.name.is_federated() => {
                 flags.remove("lr");
                 flags.set("local-lr", lr);
-                flags.remove("server-lr").into_iter().for_each(|lr| flags.set("lr", lr));
             }
             Some(lr) => flags.set("lr", lr),
             None => {}
         }
+        flags.remove("server-lr").into_iter().for_each(|lr| flags.set("lr", lr));
         self.config_of(flags)
     }
 
@@ -167,12 +167,13 @@ impl Conditions {
         pooled.config(sync, pooled.untuned_lr(sync)?)
     }
 
-    /// One worker that runs a script, under the emulated conditions of the modes but without stragglers.
+    /// One worker that runs a script on all the data, under the emulated conditions of the modes but without
+    /// stragglers.
     ///
     /// # Errors
     /// If a flag is invalid.
     pub(crate) fn single_worker(&self) -> Outcome<RunConfig> {
-        let mut shared = self.shared.filter(|flag| !flag.starts_with("slow-"));
+        let mut shared = self.shared.filter(|flag| !flag.starts_with("slow-") && flag != "partition");
         shared.set("workers", 1);
         Self { shared, own: Vec::new(), ..self.clone() }
             .config(ModeSpec { name: ModeName::Sync, parameter: None }, None)
@@ -264,9 +265,15 @@ impl Conditions {
     }
 
     fn applies(&self, mode: ModeSpec, flag: &str, value: Option<&str>) -> bool {
+        let is_script = self.workload.script().is_some();
         match flag {
             _ if mode.parameter.is_some() && parameter_flag(mode.name) == Some(flag) => false,
-            "server-lr" | "local-lr" => self.trains_clients(mode),
+            "server-lr" => mode.name.is_federated(),
+            "local-lr" => self.trains_clients(mode),
+            // In a federated mode, this is the clients' learning rate, which a script sets itself.
+            "lr" if is_script && mode.name.is_federated() => false,
+            // It counts examples, and a script's rounds have no known size, so each of them is evaluated.
+            "evaluate-every" if is_script && mode.name == ModeName::Fedavg => self.modes.len() == 1,
             "batch-size" if value == Some("inf") => self.trains_clients(mode),
             // The other modes synchronize in every step, which is what DiLoCo is compared with.
             "sync-every" if mode.name != ModeName::Diloco => false,
@@ -276,8 +283,11 @@ impl Conditions {
 
     /// The error for a flag that does not apply to the workload, if that is the reason why it has no effect.
     fn check_workload(&self, flag: &str) -> Outcome<()> {
-        if flag == "server-lr" && self.workload.script().is_some() {
-            return Err(Failure::usage("`--server-lr` cannot be used with a script"));
+        let is_federated = self.modes.iter().any(|mode| mode.name.is_federated());
+        if flag == "lr" && self.workload.script().is_some() && is_federated {
+            return Err(Failure::usage("`--lr` cannot be used with a script").with_hint(
+                "set it on the script's optimizer; `--server-lr` sets the servers' learning rate in federated modes",
+            ));
         }
         self.modes
             .iter()
@@ -349,11 +359,12 @@ impl Conditions {
             return Err(Failure::usage("`--lr auto` cannot be used with a script")
                 .with_hint("the script has no validation set to tune on"));
         }
-        if is_script && mode.name == ModeName::Fedavg && flags.has("evaluate-every") && self.modes.len() > 1 {
+        let has_interval = self.shared.has("evaluate-every");
+        if is_script && mode.name == ModeName::Fedavg && has_interval && self.modes.len() > 1 && !is_mixed {
             return Err(Failure::usage(
                 "`--evaluate-every` counts examples, but a script's fedavg rounds have no known size",
             )
-            .with_hint("omit it, and every mode is evaluated once per round's worth of examples"));
+            .with_hint("omit it, or compare fedavg on its own"));
         }
         let optimizer = parse(&self.shared.filter(|flag| flag == "optimizer"))?.optimization.optimizer.name();
         let shares_lr = self.shared.has("lr") && self.inherits(mode, "lr") && !self.is_tuned(mode);
@@ -367,14 +378,14 @@ impl Conditions {
     }
 
     fn add_defaults(&mut self) -> Outcome<()> {
-        if self.workload.script().is_some() {
-            return Ok(());
-        }
         let flags =
             parse(&self.shared.filter(|flag| ["partition", "workers", "validation"].contains(&flag)))?;
         if flags.federated.partition == Partition::Own {
             return Err(Failure::usage("`compare` does not support `--partition own`")
                 .with_hint("every mode must train on the same data, so choose another partition"));
+        }
+        if self.workload.script().is_some() {
+            return Ok(());
         }
         if self.modes.iter().any(|mode| mode.name.is_federated()) {
             // Federated modes sample from the clients. The other modes train on the union of the same partitions.

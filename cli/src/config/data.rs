@@ -42,7 +42,11 @@ impl RunConfig {
             return self.with_data_of(draft);
         }
         let mut plan = self.skeleton(name, script)?;
-        self.adopt_initial_model(&mut plan)?;
+        script.map_or(Ok(()), |script| self.check_declaration(script, &plan))?;
+        // A script with a strategy reads the file itself, and it may have tensors of any type.
+        if plan.training.share.is_none() {
+            self.adopt_initial_model(&mut plan)?;
+        }
         let custom =
             if let Workload::Executable { model, .. } = &self.workload { model.as_ref() } else { script };
         let scorer = match custom {

@@ -1,7 +1,8 @@
 //! Builds the federated and emulated parts of a plan.
 
 use windlass_common::plan::{
-    Clients, Fedavg, Heterogeneity, Hosting, LocalWork, Partition, Plan, Sampler, StragglerWork, Weights,
+    Clients, Fedavg, Heterogeneity, Hosting, LocalWork, Partition, Plan, ROUNDS_MAX, Sampler, StragglerWork,
+    Weights,
 };
 
 use super::model_spec::ModelSpec;
@@ -61,17 +62,18 @@ pub(super) fn local_work(config: &RunConfig) -> LocalWork {
     }
 }
 
-/// The number of rounds, if the flags or the script specify it. Otherwise it follows from the epochs.
+/// The number of rounds, if the flags or the script specify it. Otherwise it follows from the epochs. A script with
+/// its own training loop ends the run itself.
 pub(super) fn specified_rounds(config: &RunConfig, script: Option<&ModelSpec>) -> Option<u64> {
-    script.map_or(config.settings.federated.rounds, |script| script.rounds)
+    script
+        .map_or(config.settings.federated.rounds, |script| script.rounds.or(script.share.map(|_| ROUNDS_MAX)))
 }
 
 /// The settings of FedAvg.
 pub(super) fn fedavg(config: &RunConfig, script: Option<&ModelSpec>) -> Fedavg {
     let (settings, flags) = (&config.settings, &config.settings.federated);
-    let clients = script.map_or(flags.clients, |script| script.clients).unwrap_or(settings.cluster.workers);
-    let fraction = flags.fraction.unwrap_or(script.map_or(FRACTION, |script| script.fraction.unwrap_or(1.0)));
-    let cohort = flags.cohort.unwrap_or(cohort_of(fraction, clients));
+    let cohort = cohort(config, script);
+    let declared_quorum = script.and_then(|script| script.quorum).map(|quorum| quorum.min(cohort));
     let may_miss_updates = flags.round_deadline.is_some()
         || settings.emulation.client_dropout > 0.0
         || flags.straggler_work == StragglerWorkFlag::Dropped;
@@ -79,13 +81,28 @@ pub(super) fn fedavg(config: &RunConfig, script: Option<&ModelSpec>) -> Fedavg {
         rounds: specified_rounds(config, script).unwrap_or(1),
         cohort,
         asked: flags.ask.unwrap_or(cohort),
-        quorum: flags.quorum.unwrap_or(if may_miss_updates { cohort.div_ceil(2) } else { cohort }),
+        quorum: flags.quorum.or(declared_quorum).unwrap_or(if may_miss_updates {
+            cohort.div_ceil(2)
+        } else {
+            cohort
+        }),
         deadline_ms: flags.round_deadline.map(|time| time.as_millis() as u64),
         sampler: flags.sampler.clone(),
-        weights: weights(config),
-        hosting: hosting(config),
+        weights: weights(config, script),
+        hosting: hosting(config, script),
         local: local_work(config),
     }
+}
+
+/// The cohort size: from the flags, or else from the script.
+fn cohort(config: &RunConfig, script: Option<&ModelSpec>) -> u32 {
+    let (flags, workers) = (&config.settings.federated, config.settings.cluster.workers);
+    let initial_clients = script.map_or(flags.clients, |script| script.clients).unwrap_or(workers);
+    let of_fraction = |fraction| cohort_of(fraction, initial_clients);
+    flags.cohort.or(flags.fraction.map(of_fraction)).unwrap_or_else(|| match script {
+        None => of_fraction(FRACTION),
+        Some(spec) => spec.cohort.or(spec.fraction.map(of_fraction)).unwrap_or(clients(config, script).count),
+    })
 }
 
 /// The cohort size for a fraction of the clients: max(C K, 1) in McMahan et al. 2017, algorithm 1.
@@ -93,9 +110,11 @@ pub(super) fn cohort_of(fraction: f64, clients: u32) -> u32 {
     ((fraction * f64::from(clients) + 0.5).floor() as u32).max(1)
 }
 
-pub(super) fn weights(config: &RunConfig) -> Weights {
+pub(super) fn weights(config: &RunConfig, script: Option<&ModelSpec>) -> Weights {
     let flags = &config.settings.federated;
+    let lacks_sizes = script.is_some_and(|script| script.share.is_some() && script.examples == 0);
     match flags.client_weighting {
+        None if lacks_sizes && config.settings.mode.sync_every.is_some() => Weights::Uniform,
         // Large clients are already selected more often, and would otherwise count twice.
         None if flags.sampler == Sampler::BySize => Weights::Uniform,
         None | Some(WeightingFlag::Examples) => Weights::Examples,
@@ -103,9 +122,11 @@ pub(super) fn weights(config: &RunConfig) -> Weights {
     }
 }
 
-pub(super) fn hosting(config: &RunConfig) -> Hosting {
+pub(super) fn hosting(config: &RunConfig, script: Option<&ModelSpec>) -> Hosting {
     let settings = &config.settings;
-    let must_be_fixed = settings.emulation.slow_workers > 0 || settings.federated.partition == Partition::Own;
+    let must_be_fixed = settings.emulation.slow_workers > 0
+        || settings.federated.partition == Partition::Own
+        || script.is_some_and(ModelSpec::needs_fixed_hosting);
     match settings.federated.hosting {
         Some(HostingFlag::Fixed) => Hosting::Fixed,
         None if must_be_fixed => Hosting::Fixed,

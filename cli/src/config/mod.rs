@@ -3,6 +3,7 @@
 pub(crate) mod budget;
 mod comparison;
 mod data;
+mod declaration;
 mod federated;
 mod model_spec;
 mod plan;

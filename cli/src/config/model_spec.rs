@@ -3,7 +3,7 @@
 use serde::{Deserialize, Deserializer};
 use windlass_common::exit::Exit;
 use windlass_common::layout::{Initial, VALUES_MAX, Variable};
-use windlass_common::plan::{Model, UpdateRule};
+use windlass_common::plan::{Plan, Share, UpdateRule};
 
 use crate::error::{Failure, Outcome};
 
@@ -22,12 +22,24 @@ pub(crate) struct ModelSpec {
     pub(crate) updates: Vec<UpdateRule>,
     /// A digest of the frozen parameters.
     pub(crate) untrained: String,
+    /// The strategy of a script that trains in its own loop; `None` for `train_clients`.
+    pub(crate) share: Option<Share>,
+    /// The length of the opaque state that follows the initial parameters.
+    pub(crate) state_bytes: u64,
+    /// The default of the servers' learning rate.
+    pub(crate) lr: Option<f64>,
     /// The number of clients, in federated modes.
     pub(crate) clients: Option<u32>,
     /// The number of rounds, in federated modes.
     pub(crate) rounds: Option<u64>,
     /// The fraction of the clients in each round.
     pub(crate) fraction: Option<f64>,
+    /// The default number of clients in each round, which takes precedence over `fraction`.
+    pub(crate) cohort: Option<u32>,
+    /// The default number of updates that a round needs.
+    pub(crate) quorum: Option<u32>,
+    /// Whether clients have state between rounds, and so must stay on their worker.
+    pub(crate) has_client_state: bool,
     /// Whether the script has an evaluation function.
     pub(crate) evaluates: bool,
 }
@@ -40,11 +52,18 @@ impl ModelSpec {
         Self { variables, examples: 1, rounds: Some(1), ..Self::default() }
     }
 
-    /// Checks that this is the model of a run that is about to resume.
+    /// Whether a client's data or state exists only on one worker.
+    pub(super) fn needs_fixed_hosting(&self) -> bool {
+        self.share.is_some() || self.has_client_state
+    }
+
+    /// Checks that this is the model and the strategy of a run that is about to resume.
     ///
     /// # Errors
-    /// If a tensor or the frozen parameters differ.
-    pub(crate) fn check_matches(&self, stored: &Model) -> Outcome<()> {
+    /// If the strategy, a tensor or the frozen parameters differ.
+    pub(crate) fn check_matches(&self, plan: &Plan) -> Outcome<()> {
+        self.check_share(plan)?;
+        let stored = &plan.model;
         let tensors =
             self.variables.iter().map(|variable| (variable.name.as_str(), variable.shape.as_slice()));
         let difference = match stored.first_difference(tensors) {
@@ -56,6 +75,20 @@ impl ModelSpec {
         };
         Err(Failure::new(Exit::Run, format!("cannot resume with a different model: {difference}"))
             .with_hint("build the same model as before, or start a new run"))
+    }
+
+    fn check_share(&self, plan: &Plan) -> Outcome<()> {
+        // Before format 4, a plan has no strategy, and only `train_clients` could train in a federated mode.
+        let is_unknown = plan.training.share.is_none() && plan.mode.local().is_none();
+        if is_unknown || self.share == plan.training.share {
+            return Ok(());
+        }
+        let [in_run, in_script] = [plan.training.share, self.share]
+            .map(|share| share.map_or("train_clients()".to_owned(), |share| format!("share=\"{share}\"")));
+        let message = format!(
+            "cannot resume with a different strategy: the run uses {in_run}, but the script uses {in_script}"
+        );
+        Err(Failure::new(Exit::Run, message).with_hint(format!("use {in_run} as before, or start a new run")))
     }
 
     /// The number of parameters; `None` if it exceeds what a plan allows.

@@ -3,8 +3,8 @@
 use windlass_common::exit::Exit;
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{
-    Cluster, Codecs, Data, FORMAT, Interval, LocalWork, Membership, Mode, Model, OWN_MODEL, Plan, Sampler,
-    Stale, Training,
+    Cluster, Codecs, Data, FORMAT, Interval, LocalWork, Membership, Mode, Model, OWN_MODEL, Partition, Plan,
+    Sampler, Stale, Training,
 };
 use windlass_common::schedule::{Schedule, Shape};
 
@@ -62,6 +62,12 @@ impl RunConfig {
         if self.batch_size().is_none() && !settings.mode.name.is_federated() {
             return Err(Failure::usage("`--batch-size inf` requires `--mode fedavg|fedbuff|fedasync`"));
         }
+        if self.workload.script().is_some()
+            && matches!(settings.federated.partition, Partition::Column { .. })
+        {
+            return Err(Failure::usage("`--partition column:NAME` cannot be used with a script")
+                .with_hint("select each worker's rows in the script, and use `--partition own`"));
+        }
         match settings.federated.fraction {
             Some(fraction) if !(0.0..=1.0).contains(&fraction) => {
                 Err(Failure::usage(format!("`--fraction` must be between 0 and 1, not {fraction}")))
@@ -89,8 +95,12 @@ impl RunConfig {
         };
         // A script applies its own learning rate and schedule, and so do federated clients.
         let is_constant = script.is_some() || settings.mode.name.is_federated();
-        let default_lr =
-            if script.is_some() { 1.0 } else { default_lr(&optimizer, &mode, settings.cluster.workers) };
+        let default_lr = default_lr(&optimizer, &mode, settings.cluster.workers);
+        let default_lr = script.map_or(default_lr, |script| {
+            let has_server_optimizer = script.share.is_some() || self.given.has("optimizer");
+            let uses_default = mode.local().is_some() && script.optimizer.is_none() && has_server_optimizer;
+            script.lr.unwrap_or(if uses_default { default_lr } else { 1.0 })
+        });
         let schedule = Schedule {
             rate: self.lr()?.unwrap_or(default_lr),
             warm_up: flags.warmup.unwrap_or(if is_constant { 0.0 } else { Schedule::default().warm_up }),
@@ -100,7 +110,9 @@ impl RunConfig {
                 Shape::default()
             }),
         };
-        let is_open_ended = script.is_some() && settings.mode.name != ModeName::Fedavg;
+        let is_open_ended = script.is_some_and(|script| {
+            settings.mode.name != ModeName::Fedavg || script.share.is_some() && script.rounds.is_none()
+        });
         let in_flight = settings.mode.in_flight.unwrap_or(1);
         let training = Training {
             batch: self.batch_size().unwrap_or(BATCH_SIZE),
@@ -109,6 +121,7 @@ impl RunConfig {
             evaluate_every: flags.evaluate_every.unwrap_or(1),
             overlap: !settings.compression.no_overlap,
             interval: settings.mode.sync_every.map(|every| Interval { every, in_flight }),
+            share: script.and_then(|script| script.share),
         };
         let model_name = if self.workload.has_custom_model() { OWN_MODEL } else { &settings.data.model };
         let model = Model::new(model_name, ModelSpec::placeholder().variables);

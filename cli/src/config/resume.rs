@@ -150,6 +150,14 @@ impl RunConfig {
         let is_one_each =
             plan.clients.partition == Partition::Iid && clients == before && plan.mode.local().is_none();
         let impossible = |why: String| Failure::usage(format!("cannot resume with {workers} workers: {why}"));
+        if self.workload.script().is_some() && plan.clients.partition != Partition::Iid {
+            let partition = &plan.clients.partition;
+            return Err(impossible(format!("`--partition {partition}` has divided the data among {before}")));
+        }
+        let is_fixed = plan.cluster.membership == Membership::Fixed;
+        if plan.training.share.is_some() && plan.mode.local().is_some() && is_fixed {
+            return Err(impossible(format!("each of the run's {before} workers is one federated client")));
+        }
         plan.cluster.workers = workers;
         match plan.cluster.membership {
             Membership::Elastic { workers_max } if is_one_each && workers_max == before => {

@@ -29,7 +29,8 @@ enum Workloads {
     All,
     /// A script decides this itself.
     NoScript,
-    /// A script brings its own optimizer, unless it takes local steps and the servers run the outer one.
+    /// A script brings its own optimizer. The servers run another only if it takes local steps, as federated
+    /// clients do.
     ServerOptimizer,
     /// Scripts and worker programs with a model of their own.
     Custom,
@@ -104,7 +105,7 @@ pub(super) const RULES: &[Rule] = &[
     rule("epochs",             NoScript,        ANY,       Changes),
     rule("batch-size",         NoScript,        ANY,       Keeps(|c, p| p.mode.local().map_or(c.batch_size() == Some(p.training.batch), |local| local.batch == local_work(c).batch))),
     rule("lr",                 ServerOptimizer, ANY,       Changes),
-    rule("optimizer",          ServerOptimizer, ANY,       Keeps(|c, p| c.optimizer().is_ok_and(|optimizer| optimizer == p.optimizer))),
+    rule("optimizer",          ServerOptimizer, ANY,       Keeps(same_optimizer)),
     rule("weight-decay",       ServerOptimizer, ANY,       Keeps(|c, p| c.settings.optimization.weight_decay.is_none_or(|decay| { p.optimizer }.weight_decay_mut().copied() == Some(decay)))),
     rule("schedule",           ServerOptimizer, ANY,       Changes),
     rule("warmup",             ServerOptimizer, ANY,       Changes),
@@ -115,7 +116,7 @@ pub(super) const RULES: &[Rule] = &[
     rule("no-overlap",         All,             ANY,       Changes),
 
     rule("clients",            NoScript,        ANY,       Keeps(|c, p| c.settings.federated.clients.is_none_or(|n| n == p.clients.count))),
-    rule("partition",          NoScript,        ANY,       Keeps(|c, p| c.settings.federated.partition == p.clients.partition)),
+    rule("partition",          All,             ANY,       Keeps(|c, p| c.settings.federated.partition == p.clients.partition)),
     rule("client-holdout",     NoScript,        ANY,       Keeps(|c, p| c.settings.federated.client_holdout == p.clients.held_out)),
     rule("feature-noise",      NoScript,        ANY,       Keeps(|c, p| c.settings.federated.feature_noise == p.clients.feature_noise)),
     rule("rounds",             NoScript,        ROUNDS,    Changes),
@@ -125,8 +126,8 @@ pub(super) const RULES: &[Rule] = &[
     rule("quorum",             All,             ROUNDS,    Keeps(|c, p| c.settings.federated.quorum.is_none_or(|n| rounds(p, |r| r.quorum == n)))),
     rule("round-deadline",     All,             ROUNDS,    Keeps(|c, p| rounds(p, |r| r.deadline_ms.map(u128::from) == c.settings.federated.round_deadline.map(|time| time.as_millis())))),
     rule("sampler",            All,             ROUNDS,    Keeps(|c, p| rounds(p, |r| r.sampler == c.settings.federated.sampler))).neutral("uniform"),
-    rule("client-weighting",   All,             ROUNDS,    Keeps(|c, p| rounds(p, |r| r.weights == weights(c)))).neutral("examples"),
-    rule("hosting",            All,             ROUNDS,    Keeps(|c, p| rounds(p, |r| r.hosting == hosting(c)))),
+    rule("client-weighting",   All,             ROUNDS,    Keeps(|c, p| is_left_to_script(c, "client-weighting") || rounds(p, |r| r.weights == weights(c, None)))).neutral("examples"),
+    rule("hosting",            All,             ROUNDS,    Keeps(|c, p| is_left_to_script(c, "hosting") || rounds(p, |r| r.hosting == hosting(c, None)))),
     rule("local-epochs",       NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.passes))).neutral("1"),
     rule("local-steps",        NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.steps))),
     rule("local-lr",           NoScript,        FEDERATED, Changes).neutral("0.1"),
@@ -214,9 +215,9 @@ impl Rule {
                 .with_hint("omit it, and pass flags such as `--mode` and `--workers` directly")),
             NoScript if scope.is_script => Err(not_with_script()
                 .with_hint("the script defines its own model, data and training loop, so set this in the script")),
-            ServerOptimizer if scope.is_script && !scope.has_interval => Err(not_with_script().with_hint(
-                "set it on the script's optimizer; the flag only sets the outer optimizer of `--mode diloco` and \
-                 `--sync-every`",
+            ServerOptimizer if scope.is_script && !scope.has_interval && !scope.mode.is_federated() => Err(not_with_script().with_hint(
+                "set it on the script's optimizer; the flag only sets the outer optimizer of `--mode diloco`, \
+                 `--sync-every` and the federated modes",
             )),
             Custom if !scope.has_custom_model => Err(local_steps_need_a_script()),
             _ => Ok(()),
@@ -260,6 +261,16 @@ pub(super) fn check(config: &RunConfig) -> Outcome<()> {
 fn same_mode(config: &RunConfig, plan: &Plan) -> bool {
     config.settings.mode.name == ModeName::of(&plan.mode)
         && (!config.is_diloco || plan.training.interval.is_some())
+}
+
+/// Whether a flag is omitted, so that its setting follows from what the script declared when the run began.
+fn is_left_to_script(config: &RunConfig, flag: &str) -> bool {
+    config.workload.script().is_some() && !config.given.has(flag)
+}
+
+fn same_optimizer(config: &RunConfig, plan: &Plan) -> bool {
+    plan.mode.local().is_some() && is_left_to_script(config, "optimizer")
+        || config.optimizer().is_ok_and(|optimizer| optimizer == plan.optimizer)
 }
 
 fn same_scaling(config: &RunConfig, plan: &Plan) -> bool {

@@ -88,7 +88,7 @@ pub(crate) struct RunConfig {
     pub(super) evaluations_per_epoch: u64,
     /// In a comparison, this replaces the length and the evaluation interval in `settings`.
     pub(crate) budget: Option<Budget>,
-    /// In a comparison, the updates after which a script stops in a federated mode without rounds.
+    /// In a comparison, the updates after which `train_clients` stops in a federated mode without rounds.
     pub(crate) client_updates: Option<u64>,
 }
 

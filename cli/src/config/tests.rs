@@ -6,13 +6,16 @@ use clap::Args;
 use windlass_common::exit::Exit;
 use windlass_common::layout::{Initial, Variable};
 use windlass_common::optimizer::Optimizer;
-use windlass_common::plan::{Every, Fedavg, LogKeeps, Membership, Mode, Plan, StalenessScaling, Weights};
+use windlass_common::plan::{
+    Every, Fedavg, Hosting, LogKeeps, Membership, Mode, Plan, ROUNDS_MAX, Share, StalenessScaling, Weights,
+};
 use windlass_common::schedule::{Schedule, Shape};
 
 use super::rules::{OnResume, RULES};
 use super::*;
 use crate::args::{self, Command, SourceFlags};
 use crate::error::Outcome;
+use crate::testing::{script_plan, script_spec};
 
 fn config(flags: &str) -> RunConfig {
     let (command, given) = args::parse(format!("windlass train {flags}").split_whitespace()).unwrap();
@@ -178,6 +181,7 @@ fn flags_that_would_have_no_effect_are_rejected() {
         ("--epochs 1 -- script", "`--epochs` cannot be used with a script"),
         ("--validation 9 -- script", "`--validation` cannot be used with a script"),
         ("--lr 0.1 -- script", "outer optimizer"),
+        ("--partition column:site -- script", "`--partition own`"),
         ("--lr auto", "requires `windlass compare`"),
         ("--optimizer fedyogi --weight-decay 0.1", "does not support `--weight-decay`"),
     ] {
@@ -405,5 +409,111 @@ fn join_resumes_a_script_only_with_the_same_command() {
     assert!(
         usage_error(join("--mode diloco --sync-every 6").resumed_draft(&before))
             .contains("`--sync-every` differs")
+    );
+}
+
+fn planned(flags: &str, spec: &ModelSpec) -> Outcome<Plan> {
+    Ok(config(&format!("{flags} -- script")).plan("run", Some(spec))?.plan)
+}
+
+/// What `train_clients` declares.
+fn clients_spec() -> ModelSpec {
+    ModelSpec { clients: Some(10), rounds: Some(3), ..script(999) }
+}
+
+#[test]
+fn in_fedavg_each_worker_of_a_script_is_a_client_until_it_ends() {
+    let plan = script_plan("--mode fedavg --workers 4", "updates");
+    assert!(plan.is_open());
+    assert_eq!(
+        (plan.clients.count, plan.training.evaluate_every, plan.training.share),
+        (4, 1, Some(Share::Updates))
+    );
+    let rounds = fedavg(plan);
+    assert_eq!((rounds.rounds, rounds.cohort, rounds.quorum), (ROUNDS_MAX, 4, 4));
+    assert_eq!((rounds.hosting, rounds.weights), (Hosting::Fixed, Weights::Examples));
+    assert_eq!(script_plan("--mode fedbuff", "updates").training.evaluate_every, 600);
+
+    let unknown_size = ModelSpec { examples: 0, ..script_spec("updates") };
+    let weights = |flags| {
+        fedavg(planned(&format!("--mode fedavg --sync-every 5 {flags}"), &unknown_size).unwrap()).weights
+    };
+    assert_eq!(["", "--client-weighting examples"].map(weights), [Weights::Uniform, Weights::Examples]);
+}
+
+#[test]
+fn flags_override_the_defaults_that_a_script_declares() {
+    let spec = ModelSpec { lr: Some(0.5), cohort: Some(6), quorum: Some(4), ..clients_spec() };
+    let settings = |flags| {
+        let plan = planned(&format!("--mode fedavg {flags}"), &spec).unwrap();
+        let (lr, rounds) = (plan.schedule.rate, fedavg(plan));
+        (lr, rounds.cohort, rounds.quorum)
+    };
+    assert_eq!(
+        ["", "--lr 2 --cohort 8 --quorum 7", "--fraction 0.3"].map(settings),
+        [(0.5, 6, 4), (2.0, 8, 7), (0.5, 3, 3)]
+    );
+    let hosting = |has_client_state| {
+        fedavg(planned("--mode fedavg", &ModelSpec { has_client_state, ..clients_spec() }).unwrap()).hosting
+    };
+    assert_eq!([false, true].map(hosting), [Hosting::Balanced, Hosting::Fixed]);
+    assert_eq!(script_plan("--mode fedavg --optimizer fedadam", "updates").schedule.rate, 0.03);
+    assert_eq!(planned("--mode fedasync", &clients_spec()).unwrap().schedule.rate, 1.0);
+}
+
+#[test]
+fn flags_that_contradict_a_declaration_are_rejected() {
+    let with_optimizer = || ModelSpec { optimizer: Some("fedadam".into()), ..clients_spec() };
+    for (flags, spec, part) in [
+        ("--partition shards:2", clients_spec(), "train_clients"),
+        ("--lr 0.1", with_optimizer(), "own server optimizer"),
+        ("--optimizer fedyogi", with_optimizer(), "own server optimizer"),
+        ("--hosting balanced", ModelSpec { has_client_state: true, ..clients_spec() }, "`--hosting fixed`"),
+        ("--hosting balanced", script_spec("updates"), "`--hosting fixed`"),
+        ("--warmup 0.1", script_spec("updates"), "length of the run"),
+    ] {
+        let error = usage_error(planned(&format!("--mode fedavg {flags}"), &spec));
+        assert!(error.contains(part), "{flags}: {error}");
+    }
+    planned("--mode fedavg --schedule cosine", &clients_spec()).unwrap();
+}
+
+#[test]
+fn join_resumes_with_the_settings_that_a_script_has_declared() {
+    let flower = ModelSpec { optimizer: Some("fedadam".into()), has_client_state: true, ..clients_spec() };
+    let unknown_size = ModelSpec { examples: 0, ..script_spec("updates") };
+    for (flags, spec) in [
+        ("--mode fedavg", flower),
+        ("--mode fedavg --sync-every 5 --partition shards:2 --optimizer fedadam", unknown_size),
+        ("--partition own", script_spec("average")),
+    ] {
+        let before = planned(flags, &spec).unwrap();
+        let again = config(&format!("{flags} -- script")).with_ranks(3).unwrap();
+        assert_eq!(again.resumed_draft(&before).unwrap(), before, "{flags}");
+    }
+}
+
+#[test]
+fn a_script_resumes_with_its_strategy_and_its_partition() {
+    let before = script_plan("", "average");
+    script_spec("average").check_matches(&before).unwrap();
+    let error = script_spec("updates").check_matches(&before).unwrap_err().to_string();
+    assert!(
+        error.contains("the run uses share=\"average\", but the script uses share=\"updates\""),
+        "{error}"
+    );
+    let mut released = Plan { format: 3, ..before.clone() };
+    released.training.share = None;
+    script_spec("gradients").check_matches(&released).unwrap();
+    assert_eq!(config("-- script").resumed_draft(&released).unwrap(), released);
+
+    let with_two_workers = |plan: &Plan| config("--workers 2 -- script").resumed_draft(plan);
+    assert_eq!(with_two_workers(&before).unwrap().clients.count, 2);
+    assert!(
+        usage_error(with_two_workers(&script_plan("--partition shards:2", "average"))).contains("shards:2")
+    );
+    assert!(
+        usage_error(with_two_workers(&script_plan("--mode fedavg", "updates")))
+            .contains("one federated client")
     );
 }

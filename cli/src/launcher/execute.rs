@@ -58,7 +58,7 @@ impl PreparedRun {
                 Err(Failure::new(Exit::Run, "the run reached its time limit").with_kind(FailureKind::TimedOut))
             }
         };
-        if let Some(node) = options.node.as_ref().filter(|_| supervisor.has_reached_target()) {
+        if let Some(node) = options.node.as_ref().filter(|_| supervisor.stops_at_checkpoint()) {
             node.announce_target(&directory)?;
         }
         supervisor.shut_down(interrupts).await;

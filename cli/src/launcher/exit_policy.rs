@@ -16,6 +16,8 @@ pub(super) enum ExitAction {
     /// The run is complete.
     Complete,
     Restart,
+    /// The script has asked for this restart, so it is no failure.
+    RestartOnRequest,
     /// The process may only be reacting to another failure. Decide again once the coordinator has had time to
     /// report one.
     Wait,
@@ -32,6 +34,10 @@ pub(super) struct ExitContext {
     pub(super) is_follower: bool,
     /// The run is complete.
     pub(super) is_over: bool,
+    /// The run is saving its final checkpoint after an interrupt.
+    pub(super) is_interrupted: bool,
+    /// The script has asked to be restarted.
+    pub(super) wants_restart: bool,
     /// The worker has left the run cleanly.
     pub(super) has_left: bool,
     /// This exit has already been through [`ExitAction::Wait`].
@@ -51,6 +57,8 @@ pub(super) fn on_exit(role: Role, status: ExitStatus, context: ExitContext) -> E
     let may_be_reaction =
         is_script_error || matches!(exit, Some(Exit::Run | Exit::Network | Exit::Interrupted));
     match (role, exit) {
+        _ if context.wants_restart && (context.is_over || context.is_interrupted) => ExitAction::Ignore,
+        _ if context.wants_restart => ExitAction::RestartOnRequest,
         _ if status.success() && is_coordinator => ExitAction::Complete,
         _ if status.success() => ExitAction::Ignore,
         _ if context.is_over || context.has_left => ExitAction::Report,
@@ -111,6 +119,25 @@ mod tests {
         }
         for status in [SIGKILL, SIGTERM, code(137)] {
             assert_eq!(action(WORKER, status, script), Restart);
+        }
+    }
+
+    #[test]
+    fn a_script_that_asks_is_restarted_unless_the_run_is_ending() {
+        let asking = ExitContext { is_script: true, wants_restart: true, ..plain() };
+        for status in [SIGKILL, code(1), code(137), 0] {
+            for context in [
+                asking,
+                ExitContext { is_follower: true, ..asking },
+                ExitContext { has_left: true, ..asking },
+            ] {
+                assert_eq!(action(WORKER, status, context), RestartOnRequest);
+            }
+            for context in
+                [ExitContext { is_over: true, ..asking }, ExitContext { is_interrupted: true, ..asking }]
+            {
+                assert_eq!(action(WORKER, status, context), Ignore);
+            }
         }
     }
 

@@ -18,7 +18,7 @@ use crate::evaluation::evaluator::{LastEvaluation, metrics_of};
 use crate::evaluation::scorer::all_cores;
 use crate::run_dir::clients_file::{self, ClientsFile, LISTED_MAX};
 use crate::run_dir::metrics::MetricsWriter;
-use crate::run_dir::{BEST_FILE, CHECKPOINTS, LOGS, MODEL_FILE, model_file, summary};
+use crate::run_dir::{BEST_FILE, CHECKPOINTS, LOGS, MODEL_FILE, model_file, script_result, summary};
 use crate::ui::{remark, shell};
 
 /// Describes the clients of a federated run for the dashboard, which does not load the data.
@@ -46,7 +46,7 @@ pub(super) fn record_success(
     is_script: bool,
 ) -> Outcome<Summary> {
     let plan = &planned.plan;
-    if outcome.reached_target {
+    if outcome.stopped_at_checkpoint {
         export_latest_checkpoint(directory, plan)?;
     }
     let parameters = model_file::load(&directory.join(MODEL_FILE), plan)?;
@@ -54,7 +54,9 @@ pub(super) fn record_success(
         Failure::new(Exit::Run, format!("server 0 left no summary in {}", directory.display()))
     })?;
     add_launcher_fields(&mut summary, measured, options);
-    if let Some(metrics) = final_metrics(planned, &parameters, outcome.last)? {
+    let last = outcome.last.filter(|_| !script_result::is_other_model(directory));
+    script_result::adopt(directory)?;
+    if let Some(metrics) = final_metrics(planned, &parameters, last)? {
         let last_at_us = summary.launcher.evaluations.last().map_or(0, |last| last.at_us);
         let result = Evaluation {
             pushes: summary.pushes,
@@ -78,7 +80,10 @@ pub(super) fn record_success(
             _ => {}
         }
         // The final model is always the last evaluation, even if it falls between two evaluation points.
-        if launcher.evaluations.last().is_none_or(|last| last.examples < result.examples) {
+        // A script may also have loaded other weights after its last step.
+        let is_reloaded = |last: &Evaluation| plan.training.share.is_some() && last.metrics != result.metrics;
+        if launcher.evaluations.last().is_none_or(|last| last.examples < result.examples || is_reloaded(last))
+        {
             json_lines::print_evaluation(&result, options)?;
             MetricsWriter::new(directory, plan).add_evaluation(&result);
             launcher.evaluations.push(result);
@@ -114,6 +119,8 @@ pub(super) fn record_failure(
         summary::write(directory, &summary)
     });
     failure.details.extend(recorded.err().map(|second| second.message()));
+    // A script may fail after the run is complete.
+    failure.details.extend(script_result::adopt(directory).err().map(|second| second.message()));
     if failure.exit != Exit::Interrupted {
         failure
             .details

@@ -3,9 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
+use windlass_transport::Role;
 
 use super::children::Exited;
 use super::exit_policy::{ExitAction, ExitContext, on_exit};
@@ -14,7 +15,7 @@ use super::processes::Processes;
 use super::programs::Programs;
 use super::rendezvous::shared::{self, POLL_INTERVAL};
 use super::rendezvous::{Node, hostname};
-use super::script::ScriptWorkers;
+use super::script::{ScriptOptions, ScriptWorkers};
 use super::signals::Interrupts;
 use super::supervisor::until;
 use crate::config::RunConfig;
@@ -97,7 +98,8 @@ async fn set_up(
     }
     let mut script = None;
     if let Some(command) = config.workload.script() {
-        let workers = script.insert(ScriptWorkers::new(command, &plan, directory, Some(node), None)?);
+        let workers =
+            script.insert(ScriptWorkers::new(command, &plan, directory, ScriptOptions::new(options))?);
         // Without the plan, only the size of the model tells whether this rank hosts a server.
         let may_host_server = config.specified_servers().is_none() && node.rank.rank < plan.cluster.servers;
         if may_host_server && !node.shares_directory() {
@@ -125,27 +127,43 @@ async fn expected_plan(config: &RunConfig, directory: &Path, interrupts: &mut In
 
 /// Returns when the processes are no longer needed.
 async fn supervise(processes: &mut Processes, shared: Option<&Path>) -> Outcome<()> {
+    start_all(processes)?;
     loop {
-        for role in processes.roles() {
-            processes.start(role)?;
-        }
-        while !processes.children.is_empty() || processes.restarts.next_due().is_some() {
-            tokio::select! {
-                exited = processes.children.next_exit() => handle_exit(exited, processes)?,
-                () = until(processes.restarts.next_due()) => drop(processes.start_due()?),
-            }
-        }
-        // If a server is lost now, the run rolls back and needs this rank again.
-        let Some(directory) = shared else { return Ok(()) };
-        if timeout(RESULT_TIMEOUT, shared::wait_for_rollback(directory)).await.is_err() {
+        let is_idle = processes.children.is_empty() && processes.restarts.next_due().is_none();
+        if is_idle && shared.is_none() {
             return Ok(());
+        }
+        // If the run rolls back now, it needs this rank's worker again. In an averaging run, that can happen while
+        // the rank's server stays up.
+        let has_exited = |role: &Role| matches!(role, Role::Worker(_)) && !processes.children.has(*role);
+        let may_be_needed = is_idle || processes.script.is_some() && processes.roles().iter().any(has_exited);
+        let rolled_back = async {
+            match shared.filter(|_| may_be_needed) {
+                Some(directory) => shared::wait_for_rollback(directory).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            exited = processes.children.next_exit() => handle_exit(exited, processes)?,
+            () = until(processes.restarts.next_due()) => drop(processes.start_due()?),
+            () = rolled_back => start_all(processes)?,
+            () = sleep(RESULT_TIMEOUT), if is_idle => return Ok(()),
         }
     }
 }
 
+/// Starts those of this rank's processes that are not running.
+fn start_all(processes: &mut Processes) -> Outcome<()> {
+    processes.roles().into_iter().try_for_each(|role| processes.start(role))
+}
+
 fn handle_exit(exited: Exited, processes: &mut Processes) -> Outcome<()> {
-    let context =
-        ExitContext { is_follower: true, is_script: processes.script.is_some(), ..ExitContext::default() };
+    let context = ExitContext {
+        is_follower: true,
+        is_script: processes.script.is_some(),
+        wants_restart: processes.wants_restart(exited.role),
+        ..ExitContext::default()
+    };
     match on_exit(exited.role, exited.status, context) {
         ExitAction::Fail(Exit::Interrupted) => Err(interrupted().with_details(vec![exited.message()])),
         ExitAction::Fail(exit) => Err(Failure::new(exit, exited.message()).with_details(exited.last_lines)),
@@ -156,6 +174,7 @@ fn handle_exit(exited: Exited, processes: &mut Processes) -> Outcome<()> {
             }
             None => Err(processes.out_of_restarts(exited)),
         },
+        ExitAction::RestartOnRequest => processes.restart_on_request(exited.role),
         ExitAction::Ignore | ExitAction::Report | ExitAction::Complete | ExitAction::Wait => Ok(()),
     }
 }

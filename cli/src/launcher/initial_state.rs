@@ -15,24 +15,39 @@ use crate::ui::format::grouped;
 /// The earlier result of a finished run that has been extended.
 const PREVIOUS_MODEL_FILE: &str = "model-before.safetensors";
 
-/// Loads a saved model, and converts it to the scaled features that the run trains on.
-pub(super) fn load(file: &Path, plan: &Plan) -> Outcome<Vec<f32>> {
-    let mut parameters = model_file::load(file, plan)?;
-    plan.result_schema().begin(&plan.model.variables, &mut parameters);
-    Ok(parameters)
+/// What the first checkpoint of a launch holds.
+#[derive(Debug)]
+pub(super) struct InitialState {
+    pub(super) parameters: Vec<f32>,
+    /// A script's opaque state.
+    pub(super) state: Vec<u8>,
 }
 
-/// Makes a new run start from these parameters.
+impl InitialState {
+    /// Converts a saved model's parameters to the scaled features that the run trains on.
+    fn of_saved(mut parameters: Vec<f32>, plan: &Plan) -> Self {
+        plan.result_schema().begin(&plan.model.variables, &mut parameters);
+        Self { parameters, state: Vec::new() }
+    }
+}
+
+/// Loads a saved model.
+pub(super) fn load(file: &Path, plan: &Plan) -> Outcome<InitialState> {
+    Ok(InitialState::of_saved(model_file::load(file, plan)?, plan))
+}
+
+/// Makes a new run start from this state.
 pub(super) fn start_with(
-    parameters: &[f32],
+    initial: &InitialState,
     directory: &Path,
     checkpoints: Option<&str>,
     plan: &Plan,
 ) -> Outcome<()> {
-    write(parameters, directory, checkpoints, plan, Progress::default())
+    write(initial, directory, checkpoints, plan, Progress::default())
 }
 
-/// Makes a finished run continue from its result, which is preserved under another name.
+/// Makes a finished run continue from its result, which is preserved under another name. `loaded` is that
+/// result, if a script has loaded it itself.
 ///
 /// # Errors
 /// If `plan` asks for no more training than the run has done.
@@ -41,6 +56,7 @@ pub(super) fn extend_finished_run(
     checkpoints: Option<&str>,
     plan: &Plan,
     summary: &Summary,
+    loaded: Option<InitialState>,
 ) -> Outcome<()> {
     let &Summary { examples, steps, steps_abandoned: abandoned, rounds, .. } = summary;
     if plan.goal().position(Step(rounds), Examples(examples)) >= plan.goal().total() {
@@ -53,26 +69,31 @@ pub(super) fn extend_finished_run(
         .with_hint(format!("to train longer, pass a larger total, such as `--{unit} {}`", 2.0 * done)));
     }
     let (result, previous) = (directory.join(MODEL_FILE), directory.join(PREVIOUS_MODEL_FILE));
-    write(
-        &load(&result, plan)?,
-        directory,
-        checkpoints,
-        plan,
-        Progress { examples, steps, abandoned, rounds },
-    )?;
+    let initial = match loaded {
+        Some(loaded) => loaded,
+        None => InitialState::of_saved(model_file::load_trained(&result, plan)?, plan),
+    };
+    write(&initial, directory, checkpoints, plan, Progress { examples, steps, abandoned, rounds })?;
     std::fs::rename(&result, &previous)
         .and_then(|()| windlass_checkpoint::sync_parent(&previous))
         .or_fail(Exit::System, format!("could not write {}", previous.display()))
 }
 
 fn write(
-    parameters: &[f32],
+    initial: &InitialState,
     directory: &Path,
     checkpoints: Option<&str>,
     plan: &Plan,
     progress: Progress,
 ) -> Outcome<()> {
     let default = directory.join(CHECKPOINTS).display().to_string();
-    begin_with(directory, checkpoints.unwrap_or(&default), plan, parameters, progress)
-        .or_fail(Exit::System, "could not write the initial parameters for the servers")
+    begin_with(
+        directory,
+        checkpoints.unwrap_or(&default),
+        plan,
+        &initial.parameters,
+        &initial.state,
+        progress,
+    )
+    .or_fail(Exit::System, "could not write the initial parameters for the servers")
 }

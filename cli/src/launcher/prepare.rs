@@ -5,15 +5,15 @@ use std::path::{Path, PathBuf};
 use windlass_common::exit::Exit;
 use windlass_common::records::Evaluation;
 
-use super::initial_state;
+use super::initial_state::{self, InitialState};
 use super::options::{LaunchOptions, Start};
 use super::programs::Programs;
-use super::script::{Declared, ScriptWorkers};
+use super::script::{Declared, ScriptOptions, ScriptWorkers};
 use super::signals::Interrupts;
 use crate::config::{ModelSpec, Planned, RunConfig};
 use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::run_dir::{
-    self, CHECKPOINTS, DECISIONS_FILE, MODEL_FILE, PLAN_FILE, RunLocation, discovery, summary,
+    self, CHECKPOINTS, DECISIONS_FILE, MODEL_FILE, PLAN_FILE, RunLocation, discovery, script_result, summary,
 };
 
 /// A run that is ready for its servers. The workers of a script are already running.
@@ -84,10 +84,13 @@ async fn start_new(
     let (mut claimed, mut declared) = (None, None);
     if let Some(command) = config.workload.script() {
         let (_, directory) = claimed.insert(location.claim()?);
-        let (workers, model) = ScriptWorkers::start(command, &draft, directory, &options, interrupts).await?;
+        script_result::clear(directory)?;
+        let script_options = ScriptOptions::new(&options).with_init_from(initial_model.clone());
+        let (workers, model) =
+            ScriptWorkers::start(command, &draft, directory, script_options, interrupts).await?;
         (*script, declared) = (Some(workers), Some(model));
     }
-    let (model_spec, parameters) = declared.map(|Declared { spec, parameters }| (spec, parameters)).unzip();
+    let (model_spec, declared) = declared.map(split).unzip();
     let mut planned = match planned {
         Some(planned) => planned,
         None => {
@@ -103,11 +106,13 @@ async fn start_new(
     // All workers read the same data, so there are no per-worker statistics to pool.
     plan.data.schema.to_be_pooled = false;
     plan.check().or_exit(Exit::Usage)?;
-    let parameters = initial_model.map(|file| initial_state::load(&file, plan)).transpose()?.or(parameters);
+    // A script with a strategy has loaded the file itself.
+    let initial_model = initial_model.filter(|_| plan.training.share.is_none());
+    let initial = initial_model.map(|file| initial_state::load(&file, plan)).transpose()?.or(declared);
     run_dir::write_whole(&directory, PLAN_FILE, &plan.to_text())?;
     let checkpoints = claim_checkpoints(&options, &directory, &plan.name)?;
-    if let Some(parameters) = parameters {
-        initial_state::start_with(&parameters, &directory, checkpoints.as_deref(), plan)?;
+    if let Some(initial) = initial {
+        initial_state::start_with(&initial, &directory, checkpoints.as_deref(), plan)?;
     }
     let config = config.clone();
     Ok(PreparedRun {
@@ -138,13 +143,22 @@ async fn resume(
     let before = run_dir::read_plan(&directory.join(PLAN_FILE))?;
     let draft = config.resumed_draft(&before)?;
     let programs = Programs::find(config.workload.program())?;
-    let mut model_spec = None;
+    let is_finished = directory.join(MODEL_FILE).exists();
+    let mut declared = None;
     if let Some(command) = config.workload.script() {
+        let script_options = match is_finished {
+            true => ScriptOptions::new(&options).extending(&directory),
+            // `windlass join` repeats `--init-from`. The file may be gone, since the checkpoints have replaced it.
+            false => ScriptOptions::new(&options).with_init_from(config.initial_model_file().ok().flatten()),
+        };
         let (workers, model) =
-            ScriptWorkers::start(command, &draft, &directory, &options, interrupts).await?;
+            ScriptWorkers::start(command, &draft, &directory, script_options, interrupts).await?;
         *script = Some(workers);
-        model_spec.insert(model.spec).check_matches(&before.model)?;
+        model.spec.check_matches(&before)?;
+        config.check_declaration(&model.spec, &draft)?;
+        declared = Some(model);
     }
+    let (model_spec, declared) = declared.map(split).unzip();
     let planning = config.clone();
     let planned = interrupts.run_blocking(move || planning.resumed_plan(&before)).await?;
     check_target(&options, &planned, model_spec.as_ref())?;
@@ -152,9 +166,17 @@ async fn resume(
     let summary = summary::read(&directory).ok().flatten().unwrap_or_default();
     let checkpoints = claim_checkpoints(&options, &directory, &planned.plan.name)?;
     let checkpoints = checkpoints.or_else(|| windlass_ps::checkpoint_location(&directory));
-    if directory.join(MODEL_FILE).exists() {
-        initial_state::extend_finished_run(&directory, checkpoints.as_deref(), &planned.plan, &summary)?;
+    if is_finished {
+        let loaded = declared.filter(|_| planned.plan.training.share.is_some());
+        initial_state::extend_finished_run(
+            &directory,
+            checkpoints.as_deref(),
+            &planned.plan,
+            &summary,
+            loaded,
+        )?;
     }
+    script_result::clear(&directory)?;
     discovery::clear(&directory);
     run_dir::write_whole(&directory, PLAN_FILE, &planned.plan.to_text())?;
     let (config, resumed) = (config.clone(), Some(summary.launcher.evaluations));
@@ -171,6 +193,10 @@ async fn resume(
     })
 }
 
+fn split(Declared { spec, parameters, state }: Declared) -> (ModelSpec, InitialState) {
+    (spec, InitialState { parameters, state })
+}
+
 fn claim_checkpoints(options: &LaunchOptions, directory: &Path, name: &str) -> Outcome<Option<String>> {
     let claim = |location| windlass_ps::claim_checkpoint_location(directory, name, location);
     options.checkpoints.as_deref().map(claim).transpose().or_exit(Exit::Usage)
@@ -182,7 +208,11 @@ fn check_target(options: &LaunchOptions, planned: &Planned, script: Option<&Mode
         return Err(Failure::usage("`--target` requires a model that is evaluated")
             .with_hint("use a built-in model, or pass `evaluate=` to `join()` in the script"));
     }
-    Ok(())
+    options
+        .node
+        .iter()
+        .filter(|_| options.target.is_some())
+        .try_for_each(|node| node.check_target(&planned.plan))
 }
 
 async fn check_resumable(directory: &Path) -> Outcome<()> {

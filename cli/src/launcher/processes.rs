@@ -173,6 +173,18 @@ impl Processes {
         Ok(Some(log.iter().fold(notice, |text, line| format!("{text}\n    {line}"))))
     }
 
+    /// Whether the script in this role has asked to be restarted once it has exited.
+    pub(super) fn wants_restart(&self, role: Role) -> bool {
+        self.script.as_ref().is_some_and(|script| script.wants_restart(role))
+    }
+
+    /// Restarts a script that has asked for it. This does not count against `--restarts`.
+    pub(super) fn restart_on_request(&mut self, role: Role) -> Outcome<()> {
+        self.script.iter().try_for_each(|script| script.count_restart(role))?;
+        self.restarts.has_uncounted = true;
+        self.start(role)
+    }
+
     /// Starts the processes whose scheduled restart is due, and returns their roles.
     pub(super) fn start_due(&mut self) -> Outcome<Vec<Role>> {
         let due = self.restarts.take_due(Instant::now());

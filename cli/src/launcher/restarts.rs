@@ -17,11 +17,13 @@ pub(super) struct Restarts {
     pub(super) max: u32,
     counts: BTreeMap<Role, u32>,
     pending: BTreeMap<Role, Instant>,
+    /// Whether a script has been restarted at its own request, which the limit does not apply to.
+    pub(super) has_uncounted: bool,
 }
 
 impl Restarts {
     pub(super) fn new(max: u32) -> Self {
-        Self { max, counts: BTreeMap::new(), pending: BTreeMap::new() }
+        Self { max, counts: BTreeMap::new(), pending: BTreeMap::new(), has_uncounted: false }
     }
 
     /// Counts one more restart of a process and returns its number; `None` if the limit is reached.
@@ -33,7 +35,7 @@ impl Restarts {
 
     /// Whether no process has been restarted.
     pub(super) fn is_empty(&self) -> bool {
-        self.counts.is_empty()
+        self.counts.is_empty() && !self.has_uncounted
     }
 
     /// The number of restarts of each worker.

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use windlass_common::plan::Plan;
+use windlass_common::plan::{Partition, Plan};
 use windlass_common::records::Summary;
 use windlass_report::format::listed;
 use windlass_report::{
@@ -32,6 +32,8 @@ pub(crate) use record::RunRecord;
 /// The settings that describe emulated conditions.
 const EMULATED: [&str; 6] =
     ["step-time", "slow-workers", "slow-factor", "slow-pattern", "client-dropout", "link-rate"];
+/// The settings in which a baseline is meant to differ from the other rows.
+const OF_BASELINE: [&str; 2] = ["workers", "partition"];
 /// Above this fraction of stolen CPU time, timings are unreliable.
 const STOLEN_MAX: f64 = 0.05;
 
@@ -58,6 +60,8 @@ pub(crate) struct Row {
     /// Whether the learning rate was chosen for this mode, by hand or by `tuning`.
     pub(crate) has_own_lr: bool,
     pub(crate) tuning: Option<Tuning>,
+    /// Whether this is the single worker that a script's modes are measured against.
+    pub(crate) is_baseline: bool,
     pub(crate) runs: Vec<Run>,
 }
 
@@ -101,11 +105,26 @@ pub(crate) fn assemble(mut study: Study) -> Outcome<Comparison> {
     comparison.heterogeneity = emulation(modes);
     comparison.machine = shared(modes, "machine").unwrap_or_default().to_owned();
     comparison.budget_examples = comparison.budget_examples.filter(|_| shared(modes, "budget").is_some());
-    comparison.title = title(&comparison);
+    let compared = without_baseline_differences(&comparison, &study.rows);
+    comparison.title = title(&compared);
     comparison.warnings = timing_warnings(&study);
-    comparison.warnings.extend(caveats(&comparison));
+    comparison.warnings.extend(caveats(&compared));
     comparison.warnings.extend(study.warnings);
     Ok(Comparison { baselines: study.baselines, ..comparison })
+}
+
+/// The comparison as if its baseline had the workers and the partition of the first mode.
+fn without_baseline_differences(comparison: &Comparison, rows: &[Row]) -> Comparison {
+    let mut compared = comparison.clone();
+    let Some(first) = comparison.modes.iter().find(|mode| !mode.settings.is_empty()) else { return compared };
+    let is_expected = |setting: &Setting| OF_BASELINE.contains(&setting.name.as_str());
+    for (mode, row) in compared.modes.iter_mut().zip(rows) {
+        if row.is_baseline && !mode.settings.is_empty() {
+            mode.settings.retain(|setting| !is_expected(setting));
+            mode.settings.extend(first.settings.iter().filter(|setting| is_expected(setting)).cloned());
+        }
+    }
+    compared
 }
 
 /// The model, the data and the cluster, as the first run has them.
@@ -127,6 +146,7 @@ fn describe(study: &Study, datasets: &mut Datasets) -> Comparison {
     let table =
         scorer.and_then(|scorer| scorer.split()).map(|split| &split.table).filter(|_| has_one_partition);
     let budget_examples = settings::budget(plan);
+    let has_partition = !is_custom || is_script_plan(plan) && plan.clients.partition != Partition::Iid;
     Comparison {
         command: shell::own_command_line(),
         model: if is_custom && !command.is_empty() { script_name(&command) } else { plan.model.name.clone() },
@@ -134,7 +154,7 @@ fn describe(study: &Study, datasets: &mut Datasets) -> Comparison {
         train_examples: plan.data.train_examples,
         test_examples: scorer.filter(|_| validated == 0).map_or(0, |scorer| scorer.test().len() as u64),
         evaluated_on,
-        partition: if is_custom { String::new() } else { plan.clients.partition.to_string() },
+        partition: if has_partition { plan.clients.partition.to_string() } else { String::new() },
         clients: plan.clients.count.into(),
         workers: plan.cluster.workers.into(),
         servers: plan.cluster.servers.into(),
@@ -273,4 +293,40 @@ fn timing_warnings(study: &Study) -> Vec<String> {
         Some(format!("{name}, seed {seed}: {text}.{others}"))
     };
     [overrun_warning, stolen, restarted].into_iter().filter_map(warn).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::script_plan;
+
+    fn settings_of(flags: &str, share: &str) -> Vec<Setting> {
+        settings::of_run(&script_plan(flags, share), &Summary { rounds: 3, ..Summary::default() })
+    }
+
+    #[test]
+    fn default_strategies_and_the_baseline_are_no_inequality() {
+        let mode = |flags: &str, share| ModeResult {
+            name: flags.to_owned(),
+            settings: settings_of(flags, share),
+            ..ModeResult::default()
+        };
+        let modes = vec![
+            mode("--partition shards:2", "average"),
+            mode("--partition shards:2 --mode async", "gradients"),
+            mode("--partition shards:2 --mode fedavg", "updates"),
+            mode("--partition shards:2 --mode fedbuff", "updates"),
+            mode("--workers 1", "average"),
+        ];
+        assert_eq!((modes[1].setting("share"), modes[2].setting("rounds")), (Some("gradients"), Some("3")));
+        let comparison = Comparison { modes, ..Comparison::default() };
+        let differences = |baseline| {
+            let rows = Vec::from_iter(
+                (0..5).map(|row| Row { is_baseline: Some(row) == baseline, ..Row::default() }),
+            );
+            let warnings = caveats(&without_baseline_differences(&comparison, &rows));
+            warnings.iter().filter(|warning| warning.contains("differ")).count()
+        };
+        assert_eq!([Some(4), None].map(differences), [0, 2]);
+    }
 }

@@ -7,7 +7,7 @@ use std::fmt::Display;
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{
     Checkpoints, Clients, Cluster, Codecs, Data, Every, Fedavg, Heterogeneity, Interval, KEEP_ALL, LEASE_S,
-    LocalWork, LogKeeps, Membership, Mode, Model, OWN_MODEL, Plan, STALL_DEADLINE_S, Sampler,
+    LocalWork, LogKeeps, Membership, Mode, Model, OWN_MODEL, Partition, Plan, STALL_DEADLINE_S, Sampler,
     StalenessScaling, StragglerWork, Training,
 };
 use windlass_common::records::Summary;
@@ -71,10 +71,17 @@ pub(crate) fn of_run(plan: &Plan, summary: &Summary) -> Vec<Setting> {
         list.of(SettingKind::Derived).add("effective batch size", effective);
     }
     list.of(SettingKind::Training).optimizers(plan, optimizer, schedule);
-    list.mode(mode);
+    if let Mode::Fedavg(fedavg) = mode {
+        match plan.is_open() {
+            true => list.of(SettingKind::Derived).add_unless("rounds", summary.rounds, 0),
+            false if list.is_script => list.add("rounds", fedavg.rounds),
+            false => list.of(SettingKind::Derived).add("rounds", fedavg.rounds),
+        }
+    }
+    list.of(SettingKind::Training).mode(mode);
     list.training(plan, training, *codecs);
     list.of(SettingKind::Model).model(model, summary);
-    list.of(SettingKind::Data).data(data, clients, mode);
+    list.of(SettingKind::Data).data(plan, data, clients);
     list.of(SettingKind::Cluster).cluster(cluster, summary);
     list.emulation(heterogeneity);
     list.of(SettingKind::Training).operations(cluster, checkpoints, *log);
@@ -165,11 +172,9 @@ impl List {
     }
 
     fn rounds(&mut self, fedavg: &Fedavg) {
-        let Fedavg { rounds, cohort, asked, quorum, deadline_ms, sampler, weights, hosting, local: _ } =
+        let Fedavg { rounds: _, cohort, asked, quorum, deadline_ms, sampler, weights, hosting, local: _ } =
             fedavg;
-        self.of(if self.is_script { SettingKind::Training } else { SettingKind::Derived })
-            .add("rounds", rounds);
-        self.of(SettingKind::Training).add("cohort", cohort);
+        self.add("cohort", cohort);
         self.add_unless("ask", asked, cohort);
         self.add_unless("quorum", quorum, cohort);
         self.add_some("round-deadline", deadline_ms.map(|ms| format!("{ms}ms")));
@@ -211,7 +216,9 @@ impl List {
     }
 
     fn training(&mut self, plan: &Plan, training: &Training, Codecs { push, pull }: Codecs) {
-        let &Training { batch: _, passes: _, compute_threads, evaluate_every, overlap, interval } = training;
+        let &Training { batch: _, passes: _, compute_threads, evaluate_every, overlap, interval, share } =
+            training;
+        self.add_some("share", share);
         if let Some(Interval { every, in_flight }) = interval {
             self.add("sync-every", every);
             self.add_unless("in-flight", in_flight, 1);
@@ -252,12 +259,15 @@ impl List {
         self.add_some("init-from", summary.launcher.init_from.as_ref());
     }
 
-    fn data(&mut self, data: &Data, clients: &Clients, mode: &Mode) {
+    fn data(&mut self, plan: &Plan, data: &Data, clients: &Clients) {
         let Data { path, label_column, validation, train_examples, fingerprint, schema } = data;
         let Clients { count, partition, held_out, feature_noise, sizes: _ } = clients;
         if self.is_script {
             self.add_unless("examples per epoch", *train_examples, 1);
-            return self.add_some("clients", mode.local().map(|_| count));
+            self.add_unless("partition", partition, &Partition::Iid);
+            // With a strategy, each worker is one client in every mode.
+            let has_own_clients = plan.mode.local().is_some() && plan.training.share.is_none();
+            return self.add_some("clients", has_own_clients.then_some(count));
         }
         // The fingerprint covers the labels and the features, wherever a copy of the data is.
         self.add(
@@ -278,7 +288,7 @@ impl List {
         self.add_unless("client-holdout", *held_out, 0.0);
         self.add_unless("feature-noise", *feature_noise, 0.0);
         // Evenly shuffled data is the same data for any number of clients.
-        let is_even = *partition == windlass_common::plan::Partition::Iid && *feature_noise == 0.0;
+        let is_even = *partition == Partition::Iid && *feature_noise == 0.0;
         self.of(if is_even { SettingKind::Training } else { SettingKind::Data }).add("clients", count);
     }
 

@@ -6,6 +6,7 @@ mod location;
 pub(crate) mod logged;
 pub(crate) mod metrics;
 pub(crate) mod model_file;
+pub(crate) mod script_result;
 pub(crate) mod summary;
 pub(crate) mod tail;
 pub(crate) mod tensorboard;

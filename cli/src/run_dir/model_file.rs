@@ -18,6 +18,22 @@ use crate::run_dir::{MODEL_FILE, PLAN_FILE, read_plan};
 /// # Errors
 /// If the file cannot be read, or its tensors do not match the plan's model.
 pub(crate) fn load(file: &Path, plan: &Plan) -> Outcome<Vec<f32>> {
+    load_with(parse, file, plan)
+}
+
+/// As [`load`], but ignores further tensors, such as the frozen ones in a script's final model.
+///
+/// # Errors
+/// If the file cannot be read, or lacks a tensor of the plan's model.
+pub(crate) fn load_trained(file: &Path, plan: &Plan) -> Outcome<Vec<f32>> {
+    load_with(|bytes, plan| select(&deserialize(bytes)?, plan), file, plan)
+}
+
+fn load_with(
+    parse: impl Fn(&[u8], &Plan) -> Result<Vec<f32>, String>,
+    file: &Path,
+    plan: &Plan,
+) -> Outcome<Vec<f32>> {
     let bytes = std::fs::read(file).or_fail(Exit::Input, format!("could not read {}", file.display()))?;
     parse(&bytes, plan).map_err(|problem| Failure::new(Exit::Input, format!("{}: {problem}", file.display())))
 }
@@ -92,13 +108,21 @@ pub(crate) fn write(file: &Path, plan: &Plan, parameters: &[f32]) -> Outcome<()>
     write_file(file, &[&bytes]).or_fail(Exit::System, format!("could not write {}", file.display()))
 }
 
+fn deserialize(bytes: &[u8]) -> Result<SafeTensors<'_>, String> {
+    SafeTensors::deserialize(bytes).map_err(|e| format!("not a valid safetensors file: {e}"))
+}
+
 fn parse(bytes: &[u8], plan: &Plan) -> Result<Vec<f32>, String> {
-    let tensors =
-        SafeTensors::deserialize(bytes).map_err(|e| format!("not a valid safetensors file: {e}"))?;
+    let tensors = deserialize(bytes)?;
     let layout = plan.layout().map_err(|e| e.to_string())?;
     if let Some(unknown) = tensors.names().into_iter().find(|name| layout.find(name).is_none()) {
         return Err(format!("unexpected tensor `{unknown}`, which the model does not have"));
     }
+    select(&tensors, plan)
+}
+
+fn select(tensors: &SafeTensors<'_>, plan: &Plan) -> Result<Vec<f32>, String> {
+    let layout = plan.layout().map_err(|e| e.to_string())?;
     let mut found = Vec::new();
     for (id, variable) in (0_u32..).map(VariableId).zip(layout.variables()) {
         let name = &variable.name;

@@ -52,7 +52,7 @@ pub(super) fn plan(setup: &Setup, group: &Group, tuned: &[TunedLr]) -> Outcome<V
                     sweep_value,
                     has_own_lr: index > 0 || tuning.is_some(),
                     tuning,
-                    runs: Vec::new(),
+                    ..Row::default()
                 },
                 config: conditions.config(mode, lr)?,
                 name: setup.run_name(group, mode, lr),
@@ -69,7 +69,7 @@ pub(super) fn plan(setup: &Setup, group: &Group, tuned: &[TunedLr]) -> Outcome<V
     {
         let label = "one worker alone".to_owned();
         let (row, name) = (
-            Row { name: label.clone(), ..Row::default() },
+            Row { name: label.clone(), is_baseline: true, ..Row::default() },
             RunName { head: "alone".into(), ..RunName::default() },
         );
         rows.push(PlannedRow { row, config: conditions.single_worker()?, name, label });
@@ -99,7 +99,9 @@ pub(super) async fn run(
                 let mut record = RunRecord::read(&ended.directory)?;
                 record.status = ended.status;
                 rows[index].row.tuning.iter().try_for_each(|tuning| record.save_tuning(tuning))?;
-                if seed == seeds[0] && is_script_in(&experiment.config, &[ModeName::Fedavg]) {
+                // A script with a strategy trains for its own epochs in every mode.
+                let has_rounds = record.plan.training.share.is_none();
+                if seed == seeds[0] && has_rounds && is_script_in(&experiment.config, &[ModeName::Fedavg]) {
                     let sweep_value = rows[index].row.sweep_value.clone();
                     let others = rows.iter_mut().filter(|other| other.row.sweep_value == sweep_value);
                     others.for_each(|other| match_rounds(&mut other.config, &record));
@@ -133,8 +135,8 @@ fn is_script_in(config: &RunConfig, modes: &[ModeName]) -> bool {
     config.workload.script().is_some() && modes.contains(&config.settings.mode.name)
 }
 
-/// Gives a script's run without rounds the budget and the evaluation interval of its `fedavg` run. Only the script
-/// knows its rounds and its clients' data, which is why that run comes first.
+/// Gives a run of `train_clients` without rounds the budget and the evaluation interval of its `fedavg` run. Only the
+/// script knows its rounds and its clients' data, which is why that run comes first.
 fn match_rounds(config: &mut RunConfig, fedavg: &RunRecord) {
     if let (Mode::Fedavg(plan), true) =
         (&fedavg.plan.mode, is_script_in(config, &[ModeName::Fedbuff, ModeName::Fedasync]))

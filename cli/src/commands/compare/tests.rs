@@ -311,6 +311,8 @@ fn flags_that_would_have_no_effect_or_an_unfair_one_are_rejected() {
         ("--modes sync,fedavg --vary lr=0.1,0.2 --local-lr 0.3", "fedavg has its own value"),
         ("--modes sync,async --vary lr=0.1,0.2 --mode-lrs sync=0.3", "sync has its own value"),
         ("--modes sync,async --lr 0.1 -- script", "cannot be used with a script"),
+        ("--lr 0.1 -- script", "`--server-lr`"),
+        ("--partition own -- script", "`--partition own`"),
         ("--modes diloco --lr auto -- script", "no validation set"),
         ("--modes sync,diloco:5 --sync-every 9 -- script", "applies to none of the modes"),
         ("--modes fedavg,fedbuff --evaluate-every 9 -- script", "no known size"),
@@ -403,4 +405,26 @@ fn a_sweep_repeats_only_the_modes_that_its_flag_affects() {
     let names = Vec::from_iter(runs(&setup).into_iter().map(|run| run.directory.display().to_string()));
     assert_eq!(names[2..], ["out/runs/sync-0.1-1", "out/runs/fedavg-0.1-1-proximal-0.1"]);
     assert_eq!(names[..2], ["out/runs/sync-0.1-1", "out/runs/fedavg-0.1-1-proximal-default"]);
+}
+
+#[test]
+fn a_script_is_compared_with_fedavg_and_with_one_worker_on_all_the_data() {
+    let plans = Data::new().plans("--partition shards:2 --server-lr 0.5 --evaluate-every 90 -- script");
+    let describe = |plan: &Plan| {
+        let (mode, partition) = (args::ModeName::of(&plan.mode), &plan.clients.partition);
+        format!(
+            "{mode} {} {partition} {} {}",
+            plan.cluster.workers, plan.schedule.rate, plan.training.evaluate_every
+        )
+    };
+    assert_eq!(
+        Vec::from_iter(plans.iter().map(describe)),
+        [
+            "sync 3 shards:2 1 90",
+            "async 3 shards:2 1 90",
+            "ssp 3 shards:2 1 90",
+            "fedavg 3 shards:2 0.5 1",
+            "sync 1 iid 1 90"
+        ]
+    );
 }

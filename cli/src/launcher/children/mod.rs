@@ -15,8 +15,7 @@ use windlass_transport::Role;
 use crate::error::Outcome;
 use crate::run_dir::{self, LOGS};
 use child::Child;
-use program::name_of;
-pub(super) use program::{Exited, Program};
+pub(super) use program::{Exited, Program, name_of};
 
 /// How long a killed process may take to disappear. It takes longer only if the system is in trouble.
 const KILL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -24,7 +23,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The running child processes, at most one per role.
 pub(super) struct Children {
     running: BTreeMap<Role, Child>,
-    logs: PathBuf,
+    run_directory: PathBuf,
     exits: mpsc::UnboundedReceiver<Exited>,
     exit_sender: mpsc::UnboundedSender<Exited>,
 }
@@ -32,16 +31,15 @@ pub(super) struct Children {
 impl Children {
     /// Creates the log directory of a run, without starting anything.
     pub(super) fn new(run_directory: &Path) -> Outcome<Self> {
-        let logs = run_directory.join(LOGS);
-        run_dir::create(&logs)?;
+        run_dir::create(&run_directory.join(LOGS))?;
         // Each process sends one message, so the channel needs no bound.
         let (exit_sender, exits) = mpsc::unbounded_channel();
-        Ok(Self { running: BTreeMap::new(), logs, exits, exit_sender })
+        Ok(Self { running: BTreeMap::new(), run_directory: run_directory.to_owned(), exits, exit_sender })
     }
 
     /// Starts a process. The receiver gets the first line of its standard output.
     pub(super) fn start(&mut self, role: Role, program: &Program) -> Outcome<oneshot::Receiver<String>> {
-        let log = self.logs.join(format!("{role}.log"));
+        let log = log_file(&self.run_directory, role);
         let (child, first_line) = child::start(role, program, &log, self.exit_sender.clone())?;
         self.running.insert(role, child);
         Ok(first_line)
@@ -123,6 +121,11 @@ impl Children {
         self.running.values().for_each(|child| child.signal(Signal::KILL));
         self.wait_all(KILL_TIMEOUT).await;
     }
+}
+
+/// The log of the processes in this role.
+pub(super) fn log_file(run_directory: &Path, role: Role) -> PathBuf {
+    run_directory.join(LOGS).join(format!("{role}.log"))
 }
 
 #[cfg(test)]

@@ -60,7 +60,7 @@ impl Exited {
 }
 
 /// The name of a process in messages.
-pub(super) fn name_of(role: Role) -> String {
+pub(crate) fn name_of(role: Role) -> String {
     match role {
         Role::Server(id) => id.to_string(),
         Role::Worker(id) => id.to_string(),

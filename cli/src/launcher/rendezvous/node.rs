@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use windlass_common::exit::Exit;
 use windlass_common::ids::{ServerId, WorkerId};
-use windlass_common::plan::Plan;
+use windlass_common::plan::{Goal, Plan};
 use windlass_transport::{Identity, Role};
 
 use super::rank::{LocalRank, Rank};
@@ -105,6 +105,20 @@ impl Node {
         };
         let spec = self.spec(directory, cluster.servers)?;
         Ok((NodeSpec { coordinator: String::new(), data: Some(plan.data.path.clone()), ..spec }, observer))
+    }
+
+    /// Checks that the run can stop at a target. Without rounds or a strategy, it does so by way of a checkpoint,
+    /// and tells the other ranks through a file.
+    ///
+    /// # Errors
+    /// If that would need a shared directory, and there is none.
+    pub(crate) fn check_target(&self, plan: &Plan) -> Outcome<()> {
+        if self.shares_directory() || plan.training.share.is_some() || matches!(plan.goal(), Goal::Rounds(_))
+        {
+            return Ok(());
+        }
+        Err(Failure::usage("with `--coordinator`, `--target` requires `--mode fedavg`")
+            .with_hint("in other modes, the nodes need a shared run directory to stop early"))
     }
 
     /// Tells the other ranks that the run is about to stop because it has reached its target.

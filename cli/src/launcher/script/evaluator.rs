@@ -5,14 +5,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tokio::io::{AsyncWriteExt, BufReader};
 use tokio::net::UnixListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
 use windlass_common::records::Metrics;
 use windlass_ps::{SNAPSHOT_BYTES, SNAPSHOTS_MAX, SNAPSHOTS_MIN};
+use windlass_transport::Role;
 
-use super::socket::{Hello, bind, handshake, read_line, write_line};
+use super::hello::Hello;
+use super::requests::Requests;
+use super::socket::{Connection, bind};
 use crate::error::Outcome;
 use crate::evaluation::evaluator::EvalBackend;
 
@@ -30,11 +32,11 @@ pub(crate) struct ScriptEvaluator {
 
 impl ScriptEvaluator {
     /// Serves the process that connects to this socket. Must be called on the runtime.
-    pub(super) fn listen(socket: &Path, hello: &Hello) -> Outcome<Self> {
+    pub(super) fn listen(socket: &Path, hello: &Hello, from_script: Arc<Requests>) -> Outcome<Self> {
         let (listener, hello) = (bind(socket)?, hello.for_evaluator());
         let (requests, queue) = mpsc::channel(1);
         let task = tokio::spawn(async move {
-            if let Err(error) = serve(&listener, &hello, queue).await {
+            if let Err(error) = serve(&listener, &hello, &from_script, queue).await {
                 tracing::debug!(%error, "the script's evaluator disconnected");
             }
         });
@@ -67,16 +69,16 @@ impl EvalBackend for ScriptEvaluator {
 async fn serve(
     listener: &UnixListener,
     hello: &Hello,
+    from_script: &Requests,
     mut requests: mpsc::Receiver<Request>,
 ) -> io::Result<()> {
-    let (reader, mut writer) = listener.accept().await?.0.into_split();
-    let mut reader = BufReader::new(reader);
-    handshake(&mut reader, &mut writer, hello).await?;
+    let mut connection = Connection::new(listener.accept().await?.0, Role::Observer, from_script);
+    connection.handshake(hello).await?;
     while let Some(Request { parameters, reply }) = requests.recv().await {
-        write_line(&mut writer, &"evaluate").await?;
-        writer.write_all(bytemuck::cast_slice(&parameters)).await?;
+        connection.write(&"evaluate").await?;
+        connection.write_parameters(&parameters).await?;
         // The caller may have stopped waiting.
-        let _ = reply.send(read_line(&mut reader).await?);
+        let _ = reply.send(connection.read().await?);
     }
     Ok(())
 }

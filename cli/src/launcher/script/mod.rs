@@ -4,11 +4,15 @@
 //! its initial parameters over a Unix socket. Once the servers are up, it is told where to find them.
 
 mod evaluator;
+mod hello;
+mod requests;
 mod resources;
 mod socket;
 
 use std::ffi::OsString;
+use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use tempfile::TempDir;
 use windlass_common::exit::Exit;
@@ -16,20 +20,62 @@ use windlass_common::ids::WorkerId;
 use windlass_common::plan::Plan;
 use windlass_transport::Role;
 
-use super::children::{Children, Program};
+use super::children::{Children, Program, name_of};
 use super::options::LaunchOptions;
 use super::rendezvous::{LocalRank, Node};
 use super::signals::Interrupts;
 use crate::config::ModelSpec;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
+use crate::run_dir::MODEL_FILE;
 use evaluator::ScriptEvaluator;
+use hello::Hello;
+use requests::Requests;
+use socket::Sockets;
 pub(super) use socket::{Admission, Declared};
-use socket::{Hello, Sockets};
 
 /// The environment variable through which a script finds the launcher. It holds the path of a socket.
 const SOCKET_VARIABLE: &str = "WINDLASS";
 /// The environment variable that holds [`LaunchOptions::modules_file`].
 const MODULES_VARIABLE: &str = "WINDLASS_MODULES_FILE";
+/// The environment variable that holds the run's seed.
+const SEED_VARIABLE: &str = "WINDLASS_SEED";
+
+/// What a script's processes need to know besides the plan.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ScriptOptions {
+    /// The model file that the script starts from.
+    init_from: Option<PathBuf>,
+    /// Whether this launch extends a finished run, whose result is `init_from`.
+    extends: bool,
+    node: Option<Node>,
+    restarts: u32,
+    modules_file: Option<PathBuf>,
+    client_updates: Option<u64>,
+}
+
+impl ScriptOptions {
+    /// The options of a script that starts from its own parameters.
+    pub(super) fn new(launch: &LaunchOptions) -> Self {
+        Self {
+            init_from: None,
+            extends: false,
+            node: launch.node.clone(),
+            restarts: launch.restarts,
+            modules_file: launch.modules_file.clone(),
+            client_updates: launch.client_updates,
+        }
+    }
+
+    /// Starts from this model file, if there is one.
+    pub(super) fn with_init_from(self, init_from: Option<PathBuf>) -> Self {
+        Self { init_from, ..self }
+    }
+
+    /// Starts from the result of the finished run in this directory.
+    pub(super) fn extending(self, run: &Path) -> Self {
+        Self { init_from: Some(run.join(MODEL_FILE)), extends: true, ..self }
+    }
+}
 
 /// A script, and the sockets through which its processes reach the launcher.
 #[derive(Debug)]
@@ -43,6 +89,7 @@ pub(super) struct Script {
     local_rank: Option<LocalRank>,
     modules_file: Option<PathBuf>,
     sockets: Sockets,
+    requests: Arc<Requests>,
     evaluator: Option<ScriptEvaluator>,
     // Dropped last, because it contains the sockets.
     directory: TempDir,
@@ -61,24 +108,29 @@ impl ScriptWorkers {
         command: &[OsString],
         plan: &Plan,
         run: &Path,
-        node: Option<&Node>,
-        client_updates: Option<u64>,
+        mut options: ScriptOptions,
     ) -> Outcome<Self> {
+        let node = options.node.as_ref();
         let workers =
             node.map_or_else(|| plan.cluster.worker_ids().collect(), |node| vec![WorkerId(node.rank.rank)]);
         let directory = tempfile::Builder::new().prefix("windlass-").tempdir();
         let directory =
             directory.or_fail(Exit::System, "could not create a directory for the script's sockets")?;
-        let hello = Hello::new(plan, run, client_updates);
-        let sockets = Sockets::listen(directory.path(), &hello, &workers)?;
+        if let (Some(result), true) = (&mut options.init_from, options.extends) {
+            *result = preserve(result, directory.path())?;
+        }
+        let hello = Hello::new(plan, run, &options);
+        let requests = Arc::new(Requests::new(run, &plan.cluster, options.restarts));
+        let sockets = Sockets::listen(directory.path(), &hello, &workers, &requests)?;
         let (command, local_rank) = (command.to_vec(), node.map(Node::local_rank));
         let script = Script {
             command,
             hello,
             workers,
             local_rank,
-            modules_file: None,
+            modules_file: options.modules_file,
             sockets,
+            requests,
             evaluator: None,
             directory,
         };
@@ -91,16 +143,16 @@ impl ScriptWorkers {
         command: &[OsString],
         plan: &Plan,
         run: &Path,
-        options: &LaunchOptions,
+        options: ScriptOptions,
         interrupts: &mut Interrupts,
     ) -> Outcome<(Self, Declared)> {
-        let mut workers = Self::new(command, plan, run, options.node.as_ref(), options.client_updates)?;
-        workers.script.modules_file.clone_from(&options.modules_file);
+        let mut workers = Self::new(command, plan, run, options)?;
         let declared = workers.declare(interrupts).await?;
         if declared.spec.evaluates {
             let Self { children, script } = &mut workers;
             let socket = script.directory.path().join("evaluator");
-            script.evaluator = Some(ScriptEvaluator::listen(&socket, &script.hello)?);
+            script.evaluator =
+                Some(ScriptEvaluator::listen(&socket, &script.hello, Arc::clone(&script.requests))?);
             // It runs alongside worker 0, on the same share of the machine.
             children.start(Role::Observer, &script.process(&socket, WorkerId(0), false))?;
         }
@@ -112,10 +164,19 @@ impl ScriptWorkers {
         for &worker in &self.script.workers {
             self.children.start(Role::Worker(worker), &self.script.program(worker))?;
         }
-        let exited = tokio::select! {
-            declared = self.script.sockets.declared() => return Ok(declared),
-            exited = self.children.next_exit() => exited,
-            () = interrupts.next() => return Err(interrupted()),
+        let exited = loop {
+            let exited = tokio::select! {
+                declared = self.script.sockets.declared() => return Ok(declared),
+                exited = self.children.next_exit() => exited,
+                () = interrupts.next() => return Err(interrupted()),
+            };
+            match exited.role {
+                role @ Role::Worker(worker) if self.script.wants_restart(role) => {
+                    self.script.count_restart(role)?;
+                    self.children.start(role, &self.script.program(worker))?;
+                }
+                _ => break exited,
+            }
         };
         let failure = match exited.status.success() {
             true => Failure::new(Exit::Run, "the script exited without joining the run").with_hint(
@@ -144,6 +205,23 @@ impl Script {
         self.sockets.admit(worker, admission);
     }
 
+    /// Whether the process in this role has asked to be restarted once it has exited.
+    pub(super) fn wants_restart(&self, role: Role) -> bool {
+        self.requests.wants_restart(role)
+    }
+
+    /// Counts a restart that a process has asked for.
+    ///
+    /// # Errors
+    /// If its worker asks again and again.
+    pub(super) fn count_restart(&self, role: Role) -> Outcome<()> {
+        self.requests.count_restart(role).map_err(|count| {
+            let message = format!("{} has asked to be restarted {count} times in a row", name_of(role));
+            Failure::new(Exit::Run, message)
+                .with_hint("its log and that of server 0 show why it cannot continue")
+        })
+    }
+
     /// Fails pending and future evaluations, after the evaluating process has exited.
     pub(super) fn close_evaluator(&self) {
         self.evaluator.iter().for_each(ScriptEvaluator::close);
@@ -154,13 +232,26 @@ impl Script {
             resources::environment(self.local_rank.unwrap_or(LocalRank::new(worker.0, self.hello.size)));
         environment.push((SOCKET_VARIABLE.into(), socket.into()));
         environment.extend(self.modules_file.iter().map(|file| (MODULES_VARIABLE.into(), file.into())));
-        // Otherwise Python buffers what it prints to a pipe.
-        if std::env::var_os("PYTHONUNBUFFERED").is_none() {
-            environment.push(("PYTHONUNBUFFERED".into(), "1".into()));
-        }
+        environment.push((SEED_VARIABLE.into(), self.hello.seed.to_string().into()));
+        // Otherwise Python buffers what it prints to a pipe, and each worker iterates over a set in another order.
+        let defaults = [("PYTHONUNBUFFERED", 1), ("PYTHONHASHSEED", self.hello.seed % (1 << 32))];
+        let unset = defaults.into_iter().filter(|(name, _)| std::env::var_os(name).is_none());
+        environment.extend(unset.map(|(name, value)| (name.into(), value.to_string().into())));
         let (file, arguments) = self.command.split_first().expect("a command is not empty");
         Program { file: file.into(), arguments: arguments.to_vec(), environment, echoes_output }
     }
+}
+
+/// Gives a finished run's result a path that stays valid when the file is renamed, which may happen while a worker is
+/// still starting.
+fn preserve(result: &Path, directory: &Path) -> Outcome<PathBuf> {
+    let preserved = directory.join(MODEL_FILE);
+    fs::canonicalize(result)
+        .and_then(|result| {
+            fs::hard_link(&result, &preserved).or_else(|_| fs::copy(&result, &preserved).map(drop))
+        })
+        .or_fail(Exit::System, format!("could not copy {} to {}", result.display(), preserved.display()))?;
+    Ok(preserved)
 }
 
 /// Runs one process of a script just long enough to learn its model.
@@ -174,7 +265,7 @@ pub(crate) async fn inspect(
 ) -> Outcome<ModelSpec> {
     let logs =
         tempfile::tempdir().or_fail(Exit::System, "could not create a directory for the script's logs")?;
-    let mut workers = ScriptWorkers::new(command, draft, logs.path(), None, None)?;
+    let mut workers = ScriptWorkers::new(command, draft, logs.path(), ScriptOptions::default())?;
     workers.script.workers.truncate(1);
     let declared = workers.declare(interrupts).await?;
     workers.children.kill().await;

@@ -3,78 +3,41 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use serde::Serialize;
-use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use serde::de::DeserializeOwned;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use windlass_common::exit::Exit;
 use windlass_common::ids::WorkerId;
 use windlass_common::layout::VALUES_MAX;
-use windlass_common::plan::{Every, Plan, TEXT_BYTES_MAX};
+use windlass_common::plan::TEXT_BYTES_MAX;
+use windlass_transport::Role;
 
-use crate::args::ModeName;
+use super::hello::Hello;
+use super::requests::{Request, Requests};
 use crate::config::ModelSpec;
 use crate::error::{OrExit, Outcome};
 
-/// The launcher's first message to a process.
-#[derive(Clone, Debug, Serialize)]
-pub(super) struct Hello {
-    rank: u32,
-    pub(super) size: u32,
-    seed: u64,
-    mode: String,
-    /// The interval between synchronizations. Without either, the worker pushes in every step.
-    every_steps: Option<u64>,
-    every_seconds: Option<u64>,
-    /// With 2, the worker keeps training while its last push is answered.
-    in_flight: u32,
-    /// The run directory, where the worker saves what it needs after a restart.
-    directory: PathBuf,
-    /// Whether this process evaluates the model instead of training it.
-    evaluates: bool,
-    /// In federated modes without rounds, a limit on the updates of all clients together.
-    client_updates: Option<u64>,
-}
-
-impl Hello {
-    /// The message for worker 0.
-    pub(super) fn new(plan: &Plan, run: &Path, client_updates: Option<u64>) -> Self {
-        let interval = plan.training.interval;
-        let every = interval.map(|interval| interval.every);
-        Self {
-            rank: 0,
-            size: plan.cluster.workers,
-            seed: plan.seed,
-            mode: ModeName::of(&plan.mode).to_string(),
-            every_steps: if let Some(Every::Steps(steps)) = every { Some(steps) } else { None },
-            every_seconds: if let Some(Every::Seconds(seconds)) = every { Some(seconds) } else { None },
-            in_flight: interval.map_or(plan.mode.in_flight(), |interval| interval.in_flight),
-            directory: std::path::absolute(run).unwrap_or_else(|_| run.to_owned()),
-            evaluates: false,
-            client_updates,
-        }
-    }
-
-    pub(super) fn for_evaluator(&self) -> Self {
-        Self { evaluates: true, ..self.clone() }
-    }
-}
-
-/// A process's reply: a [`ModelSpec`], followed by its initial parameters as f32.
+/// A process's reply to [`Hello`]: a [`ModelSpec`], followed by its initial parameters as f32 and by its state.
 #[derive(Debug)]
 pub(crate) struct Declared {
     pub(crate) spec: ModelSpec,
     pub(crate) parameters: Vec<f32>,
+    /// Opaque bytes that are stored with the parameters.
+    pub(crate) state: Vec<u8>,
 }
 
-/// The launcher's answer to that reply.
+/// The launcher's answer to a declaration or a request.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Answer {
     Admitted(Admission),
     Refused(String),
+    Restarting(bool),
 }
 
 /// How a worker reaches its run.
@@ -101,19 +64,26 @@ pub(super) struct Sockets {
 
 impl Sockets {
     /// Opens a socket for each worker, and serves the processes that connect.
-    pub(super) fn listen(directory: &Path, hello: &Hello, workers: &[WorkerId]) -> Outcome<Self> {
+    pub(super) fn listen(
+        directory: &Path,
+        hello: &Hello,
+        workers: &[WorkerId],
+        requests: &Arc<Requests>,
+    ) -> Outcome<Self> {
         let (admissions, (sender, declared)) = (Admissions::default(), mpsc::channel(1));
         // Only the first worker's declaration is used.
         let mut sender = Some(sender);
         let mut tasks = JoinSet::new();
         for &worker in workers {
             let listener = bind(&path(directory, worker))?;
-            let (hello, admissions, sender) =
-                (Hello { rank: worker.0, ..hello.clone() }, admissions.clone(), sender.take());
+            let (mut hello, admissions, sender) = (hello.clone(), admissions.clone(), sender.take());
+            let (role, requests) = (Role::Worker(worker), Arc::clone(requests));
             tasks.spawn(async move {
                 // One process at a time uses the socket. After a restart, the next one connects.
                 while let Ok((stream, _)) = listener.accept().await {
-                    if let Err(error) = serve(stream, &hello, &admissions, sender.as_ref()).await {
+                    (hello.rank, hello.starts_over) = (worker.0, requests.on_connect(role));
+                    let connection = Connection::new(stream, role, &requests);
+                    if let Err(error) = serve(connection, &hello, &admissions, sender.as_ref()).await {
                         tracing::debug!(%error, rank = hello.rank, "a script disconnected");
                     }
                 }
@@ -148,60 +118,207 @@ fn path(directory: &Path, worker: WorkerId) -> PathBuf {
     directory.join(worker.0.to_string())
 }
 
-/// Serves one process until it exits.
+/// Serves one process until it exits. The socket stays open, so that the script notices if the launcher dies.
 async fn serve(
-    stream: UnixStream,
+    mut connection: Connection<'_>,
     hello: &Hello,
     admissions: &Admissions,
     declarations: Option<&mpsc::Sender<Declared>>,
 ) -> io::Result<()> {
-    let (reader, mut writer) = stream.into_split();
-    let (mut reader, worker) = (BufReader::new(reader), WorkerId(hello.rank));
-    let declared = handshake(&mut reader, &mut writer, hello).await?;
+    let worker = WorkerId(hello.rank);
+    let declared = connection.handshake(hello).await?;
     // After admission, the parameters would only occupy memory.
     match declarations.filter(|_| !admissions.borrow().contains_key(&worker)) {
         Some(sender) => drop(sender.try_send(declared)),
         None => drop(declared),
     }
-    let mut changes = admissions.subscribe();
-    let admission = changes.wait_for(|admissions| admissions.contains_key(&worker)).await;
-    let admission = admission.map_err(io::Error::other)?[&worker].clone();
-    write_line(&mut writer, &Answer::Admitted(admission)).await?;
-    // The socket stays open, so that the script notices if the launcher dies.
-    reader.read_to_end(&mut Vec::new()).await.map(drop)
+    let (mut changes, mut is_admitted) = (admissions.subscribe(), false);
+    loop {
+        let admitted = async {
+            let admissions = changes.wait_for(|admissions| admissions.contains_key(&worker)).await;
+            admissions.map(|admissions| admissions[&worker].clone()).map_err(io::Error::other)
+        };
+        tokio::select! {
+            admission = admitted, if !is_admitted => {
+                connection.write(&Answer::Admitted(admission?)).await?;
+                is_admitted = true;
+            }
+            has_more = connection.has_more() => {
+                if !has_more? {
+                    return Ok(());
+                }
+                connection.read_unless_request().await?;
+            }
+        }
+    }
 }
 
-/// Greets a process, and reads its declaration.
-pub(super) async fn handshake(
-    reader: &mut (impl AsyncBufRead + Unpin),
-    writer: &mut (impl AsyncWrite + Unpin),
-    hello: &Hello,
-) -> io::Result<Declared> {
-    write_line(writer, hello).await?;
-    let spec: ModelSpec = read_line(reader).await?;
-    let Some(count) = spec.parameter_count() else {
-        let message = format!("a model may have at most {VALUES_MAX} parameters");
-        write_line(writer, &Answer::Refused(message.clone())).await?;
-        return Err(io::Error::other(message));
-    };
-    let mut parameters = vec![0.0_f32; usize::try_from(count).map_err(io::Error::other)?];
-    reader.read_exact(bytemuck::cast_slice_mut(&mut parameters)).await?;
-    Ok(Declared { spec, parameters })
+/// The launcher's end of one process's socket.
+pub(super) struct Connection<'a> {
+    stream: BufReader<UnixStream>,
+    role: Role,
+    requests: &'a Requests,
 }
 
-pub(super) async fn read_line<T: serde::de::DeserializeOwned>(
-    reader: &mut (impl AsyncBufRead + Unpin),
-) -> io::Result<T> {
-    let mut line = Vec::new();
-    reader.take(TEXT_BYTES_MAX as u64).read_until(b'\n', &mut line).await?;
-    Ok(serde_json::from_slice(&line)?)
+impl<'a> Connection<'a> {
+    pub(super) fn new(stream: UnixStream, role: Role, requests: &'a Requests) -> Self {
+        Self { stream: BufReader::new(stream), role, requests }
+    }
+
+    /// Greets the process, and reads its declaration.
+    pub(super) async fn handshake(&mut self, hello: &Hello) -> io::Result<Declared> {
+        self.write(hello).await?;
+        let spec: ModelSpec = self.read().await?;
+        let Some(count) = spec.parameter_count() else {
+            let message = format!("a model may have at most {VALUES_MAX} parameters");
+            self.write(&Answer::Refused(message.clone())).await?;
+            return Err(io::Error::other(message));
+        };
+        let mut parameters = vec![0.0_f32; usize::try_from(count).map_err(io::Error::other)?];
+        self.stream.read_exact(bytemuck::cast_slice_mut(&mut parameters)).await?;
+        // The buffer grows as the bytes arrive, so a wrong length allocates nothing.
+        let mut state = Vec::new();
+        (&mut self.stream).take(spec.state_bytes).read_to_end(&mut state).await?;
+        if state.len() as u64 != spec.state_bytes {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        Ok(Declared { spec, parameters, state })
+    }
+
+    /// Reads the next message, and handles any requests that precede it.
+    pub(super) async fn read<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+        loop {
+            if let Some(line) = self.read_unless_request().await? {
+                return Ok(serde_json::from_slice(&line)?);
+            }
+        }
+    }
+
+    pub(super) async fn write(&mut self, message: &impl Serialize) -> io::Result<()> {
+        let mut line = serde_json::to_vec(message)?;
+        line.push(b'\n');
+        self.stream.write_all(&line).await
+    }
+
+    pub(super) async fn write_parameters(&mut self, parameters: &[f32]) -> io::Result<()> {
+        self.stream.write_all(bytemuck::cast_slice(parameters)).await
+    }
+
+    /// Waits until the process sends something, or closes the socket. Cancel safe.
+    async fn has_more(&mut self) -> io::Result<bool> {
+        Ok(!self.stream.fill_buf().await?.is_empty())
+    }
+
+    /// Reads one line. If it is a request, this handles it and returns `None`.
+    async fn read_unless_request(&mut self) -> io::Result<Option<Vec<u8>>> {
+        let mut line = Vec::new();
+        (&mut self.stream).take(TEXT_BYTES_MAX as u64).read_until(b'\n', &mut line).await?;
+        match serde_json::from_slice(&line) {
+            Ok(Request::Warning(text)) => self.requests.on_warning(self.role, &text),
+            Ok(Request::Restart { start_over }) => {
+                // The process waits for the answer, so the request is known before its exit is.
+                self.requests.on_restart(self.role, start_over);
+                self.write(&Answer::Restarting(true)).await?;
+            }
+            Err(_) => return Ok(Some(line)),
+        }
+        Ok(None)
+    }
 }
 
-pub(super) async fn write_line(
-    writer: &mut (impl AsyncWrite + Unpin),
-    message: &impl Serialize,
-) -> io::Result<()> {
-    let mut line = serde_json::to_vec(message)?;
-    line.push(b'\n');
-    writer.write_all(&line).await
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+    use tempfile::TempDir;
+
+    use super::*;
+    use crate::launcher::script::ScriptOptions;
+    use crate::run_dir::LOGS;
+    use crate::testing::script_plan;
+
+    const WORKER: WorkerId = WorkerId(0);
+
+    /// The script's end of the socket.
+    struct Process(BufReader<UnixStream>);
+
+    impl Process {
+        /// Returns the greeting too.
+        async fn connect(sockets: &Sockets) -> (Self, Value) {
+            let mut process = Self(BufReader::new(UnixStream::connect(sockets.path(WORKER)).await.unwrap()));
+            let hello = process.read().await;
+            (process, hello)
+        }
+
+        async fn read(&mut self) -> Value {
+            let mut line = String::new();
+            self.0.read_line(&mut line).await.unwrap();
+            serde_json::from_str(&line).unwrap()
+        }
+
+        async fn send(&mut self, message: Value, payload: &[u8]) {
+            self.0.write_all(&[format!("{message}\n").as_bytes(), payload].concat()).await.unwrap();
+        }
+
+        async fn declare(&mut self, state_bytes: u64, state: &[u8]) {
+            let spec = json!({ "variables": [["w", [1]]], "state_bytes": state_bytes });
+            self.send(spec, &[&2.0_f32.to_le_bytes()[..], state].concat()).await;
+        }
+
+        async fn restart(mut self, start_over: bool) {
+            self.send(json!({ "restart": { "start_over": start_over } }), &[]).await;
+            assert_eq!(self.read().await, json!({ "restarting": true }));
+        }
+    }
+
+    fn listen() -> (TempDir, Arc<Requests>, Sockets) {
+        let (run, plan) = (tempfile::tempdir().unwrap(), script_plan("", "average"));
+        std::fs::create_dir(run.path().join(LOGS)).unwrap();
+        let hello = Hello::new(&plan, run.path(), &ScriptOptions::default());
+        let requests = Arc::new(Requests::new(run.path(), &plan.cluster, 0));
+        let sockets = Sockets::listen(run.path(), &hello, &[WORKER], &requests).unwrap();
+        (run, requests, sockets)
+    }
+
+    #[tokio::test]
+    async fn warnings_are_logged_before_and_after_the_declaration() {
+        let (run, _, mut sockets) = listen();
+        let (mut process, _) = Process::connect(&sockets).await;
+        process.send(json!({ "warning": "early" }), &[]).await;
+        process.declare(3, b"a\nb").await;
+        let declared = sockets.declared().await;
+        assert_eq!((declared.parameters, declared.state), (vec![2.0], b"a\nb".to_vec()));
+        sockets.admit(
+            WORKER,
+            Admission { coordinator: "here".into(), identity: "id".into(), connect_timeout_s: 1 },
+        );
+        assert_eq!(process.read().await["admitted"]["coordinator"], "here");
+        process.send(json!({ "warning": "late" }), &[]).await;
+        process.restart(false).await;
+        let log = std::fs::read_to_string(run.path().join("logs/worker-0.log")).unwrap();
+        assert_eq!(log, "warning: early\nwarning: late\n");
+    }
+
+    #[tokio::test]
+    async fn a_worker_that_has_asked_to_start_over_always_does() {
+        let (_run, requests, sockets) = listen();
+        for (starts_over, asks) in [(false, false), (false, true), (true, false), (true, false)] {
+            let (mut process, hello) = Process::connect(&sockets).await;
+            assert_eq!(hello["starts_over"], starts_over);
+            if asks {
+                process.declare(0, &[]).await;
+            }
+            assert!(!requests.wants_restart(Role::Worker(WORKER)));
+            process.restart(asks).await;
+            assert!(requests.wants_restart(Role::Worker(WORKER)));
+            requests.count_restart(Role::Worker(WORKER)).unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn a_declaration_with_incomplete_state_is_ignored() {
+        let (_run, _, mut sockets) = listen();
+        Process::connect(&sockets).await.0.declare(u64::MAX, b"short").await;
+        Process::connect(&sockets).await.0.declare(5, b"whole").await;
+        assert_eq!(sockets.declared().await.state, b"whole");
+    }
 }

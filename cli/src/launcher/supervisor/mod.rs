@@ -6,7 +6,7 @@ mod rollback;
 mod shutdown;
 mod target;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -59,6 +59,8 @@ pub(super) struct Supervisor {
     final_checkpoint: FinalCheckpoint,
     /// The workers that have not been started yet.
     waiting_workers: VecDeque<Role>,
+    /// After a rollback of an averaging run, the workers that are started again if they turn out to have exited.
+    needed_again: BTreeSet<Role>,
     /// Whether training has started, in this launch or an earlier one.
     has_trained: bool,
     /// Whether all processes have joined in this launch.
@@ -109,6 +111,7 @@ impl Supervisor {
             options: options.clone(),
             metrics: MetricsWriter::new(processes.directory(), &plan),
             waiting_workers: processes.roles().into_iter().filter(is_worker).collect(),
+            needed_again: BTreeSet::new(),
             has_trained: resumed.is_some(),
             monitor: RunMonitor::new(plan.clone(), backend, options.evaluation, resumed.unwrap_or_default()),
             plan,
@@ -148,7 +151,7 @@ impl Supervisor {
         loop {
             let event = self.next_event(interrupts).await;
             match self.handle(event).await {
-                Ok(Flow::Continue) if self.has_reached_target() => return Ok(()),
+                Ok(Flow::Continue) if self.stops_at_checkpoint() => return Ok(()),
                 Ok(Flow::Continue) => {}
                 Ok(Flow::Complete) => return self.finish(interrupts).await,
                 Err(failure) => return Err(unless_interrupted(failure, interrupts).await),
@@ -157,7 +160,7 @@ impl Supervisor {
     }
 
     /// Whether the run stops early, with its latest checkpoint as the final model.
-    pub(super) fn has_reached_target(&self) -> bool {
+    pub(super) fn stops_at_checkpoint(&self) -> bool {
         self.target == Target::Saved
     }
 
@@ -186,8 +189,11 @@ impl Supervisor {
                 // The coordinator would otherwise wait for the worker's lease to expire. If it cannot be told, it
                 // is gone, and its own exit follows.
                 if let (Role::Worker(worker), Some(statuses)) = (exited.role, self.monitor.statuses()) {
-                    let _ =
-                        statuses.exited(worker, exited.pid, format!("its process {}", exited.how())).await;
+                    let reason = match self.processes.wants_restart(exited.role) {
+                        true => "its script asked to be restarted".to_owned(),
+                        false => format!("its process {}", exited.how()),
+                    };
+                    let _ = statuses.exited(worker, exited.pid, reason).await;
                 }
                 return self.on_exit(exited, false);
             }
@@ -249,8 +255,8 @@ impl Supervisor {
             MonitorEvent::Status(Err(error)) => self.on_disconnect(&error),
             MonitorEvent::Evaluator(event) => {
                 if let (Some(EvalEvent::Evaluated(evaluation, _)), false) = (&event, self.is_over) {
-                    let problem = self.target.on_evaluation(evaluation, &self.plan, &mut self.monitor).await;
-                    problem.iter().for_each(|problem| self.progress.notice(problem));
+                    let message = self.target.on_evaluation(evaluation, &self.plan, &mut self.monitor).await;
+                    message.iter().for_each(|message| self.progress.notice(message));
                 }
                 self.on_evaluator(event)?;
             }
@@ -280,6 +286,12 @@ impl Supervisor {
         if let Some(message) = self.monitor.on_status(status.clone())? {
             self.progress.reset_throughput();
             self.progress.notice(&message);
+            if self.plan.is_averaging() {
+                self.needed_again = self.processes.roles().into_iter().filter(is_worker).collect();
+            }
+        }
+        if status.phase == Phase::Gathering && !self.final_checkpoint.is_pending() {
+            self.start_needed_workers()?;
         }
         // A rollback first shows as a failure. If the run really cannot continue, that is reported when it stops.
         if status.phase != Phase::Failed || !self.monitor.can_recover() {
@@ -300,6 +312,15 @@ impl Supervisor {
             Some(message) => Err(interrupted().with_details(vec![message])),
             None => Ok(()),
         }
+    }
+
+    /// Starts the scripts that had run to their end before a rollback. A script that has failed may be about to end
+    /// the run, so it is left to [`Self::on_exit`].
+    fn start_needed_workers(&mut self) -> Outcome<()> {
+        let has_failed = |role: Role| self.unexplained.iter().any(|(_, exited)| exited.role == role);
+        let has_ended = |role: &Role| !self.processes.children.has(*role) && !has_failed(*role);
+        let ended: Vec<Role> = self.needed_again.extract_if(.., has_ended).collect();
+        ended.into_iter().try_for_each(|role| self.processes.start(role))
     }
 
     fn on_disconnect(&mut self, error: &ClientError) {
@@ -375,6 +396,8 @@ impl Supervisor {
             is_script: self.processes.script.is_some(),
             is_follower: false,
             is_over: self.is_over,
+            is_interrupted: self.final_checkpoint.is_pending(),
+            wants_restart: self.processes.wants_restart(exited.role),
             has_left: self.monitor.has_left(exited.role),
             has_waited,
             can_recover: self.monitor.can_recover(),
@@ -390,6 +413,7 @@ impl Supervisor {
             ExitAction::Complete => return Ok(Flow::Complete),
             ExitAction::Wait => self.unexplained.push((Instant::now() + EXPLANATION_TIMEOUT, exited)),
             ExitAction::Restart => self.restart(exited)?,
+            ExitAction::RestartOnRequest => self.processes.restart_on_request(exited.role)?,
             ExitAction::Fail(exit) => {
                 let message = format!("{}; the run cannot continue without it", exited.message());
                 return Err(Failure::new(exit, message).with_details(exited.last_lines));

@@ -92,7 +92,9 @@ impl RunMonitor {
     /// Whether the run can recover a lost server from a standby or a checkpoint.
     pub(super) fn can_recover(&self) -> bool {
         let latest = self.status.as_ref().and_then(|status| status.checkpoints.newest);
-        self.plan.cluster.replicas > 0 || self.plan.checkpoints.every != Every::Never || latest.is_some()
+        // An averaging run can always return to its initial checkpoint.
+        let has_checkpoint = latest.is_some() || self.plan.is_averaging();
+        self.plan.cluster.replicas > 0 || self.plan.checkpoints.every != Every::Never || has_checkpoint
     }
 
     /// Drops any connections and starts to connect again. The last status is retained.

@@ -11,12 +11,13 @@ use windlass_transport::Role;
 use super::Supervisor;
 use super::final_checkpoint::FinalCheckpoint;
 use super::monitor::RunMonitor;
+use super::target::Target;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::evaluation::evaluator::{EvalEvent, EvalTiming, LastEvaluation};
 use crate::launcher::processes::COORDINATOR;
 use crate::launcher::restarts::Restarts;
 use crate::launcher::signals::Interrupts;
-use crate::run_dir::{MODEL_FILE, model_file};
+use crate::run_dir::{MODEL_FILE, model_file, script_result};
 
 /// How long the other processes get to exit on their own after server 0.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,15 +33,16 @@ pub(in crate::launcher) struct RunOutcome {
     pub(crate) last: Option<LastEvaluation>,
     /// The parameters with the best evaluation, if that was made in this launch.
     pub(crate) best: Option<Arc<Vec<f32>>>,
-    /// Whether the run stopped at its target, with its latest checkpoint as the final model.
     pub(crate) reached_target: bool,
+    /// Whether the run was stopped at its target, with its latest checkpoint as the final model.
+    pub(crate) stopped_at_checkpoint: bool,
     pub(crate) can_resume: bool,
 }
 
 impl Supervisor {
     /// Terminates the processes that are still running.
     pub(in crate::launcher) async fn shut_down(&mut self, interrupts: &mut Interrupts) {
-        let reached_target = self.has_reached_target();
+        let stops_at_checkpoint = self.stops_at_checkpoint();
         let children = &mut self.processes.children;
         if !children.is_empty() {
             self.progress.set_activity(&format!("stopping {}", children.names()));
@@ -53,7 +55,7 @@ impl Supervisor {
                         () = interrupts.next() => {}
                     }
                 }
-                FinalCheckpoint::NotRequested if !reached_target => {}
+                FinalCheckpoint::NotRequested if !stops_at_checkpoint => {}
                 // Server 0 can end the run cleanly only while the other processes are still there.
                 FinalCheckpoint::Pending(..) | FinalCheckpoint::NotRequested => {
                     children
@@ -88,13 +90,22 @@ impl Supervisor {
     }
 
     pub(in crate::launcher) fn into_outcome(mut self) -> RunOutcome {
-        let reached_target = self.has_reached_target();
+        let stopped_at_checkpoint = self.stops_at_checkpoint();
+        let reached_target = stopped_at_checkpoint || matches!(self.target, Target::Concluded(_));
         self.progress.clear();
         self.metrics.add_logged();
         let would_fail_again = self.monitor.status.as_ref().is_some_and(|status| status.repeats);
         let can_resume = self.has_trained && !self.is_over && !would_fail_again && self.monitor.can_recover();
         let RunMonitor { evaluations, last, best, .. } = self.monitor;
-        RunOutcome { restarts: self.processes.restarts, evaluations, last, best, reached_target, can_resume }
+        RunOutcome {
+            restarts: self.processes.restarts,
+            evaluations,
+            last,
+            best,
+            reached_target,
+            stopped_at_checkpoint,
+            can_resume,
+        }
     }
 
     /// Waits for the other processes and for pending evaluations, after server 0 has completed the run.
@@ -128,7 +139,7 @@ impl Supervisor {
             };
             if exited.role == Role::Observer {
                 self.on_possible_evaluator_exit(&exited);
-            } else if !exited.status.success() {
+            } else if !exited.status.success() && !self.processes.wants_restart(exited.role) {
                 self.failed_script.get_or_insert(exited);
             }
         }
@@ -140,6 +151,9 @@ impl Supervisor {
     /// Has the script evaluate the final model while its evaluator is still running, unless it already has.
     async fn evaluate_in_script(&mut self, interrupts: &mut Interrupts) -> Outcome<()> {
         let Some(backend) = self.monitor.backend.clone() else { return Ok(()) };
+        if script_result::is_other_model(self.processes.directory()) {
+            return Ok(());
+        }
         let parameters =
             Arc::new(model_file::load(&self.processes.directory().join(MODEL_FILE), &self.plan)?);
         if self.monitor.last.as_ref().is_some_and(|last| last.parameters == parameters) {

@@ -7,7 +7,7 @@ use windlass_common::wire::Status;
 use super::monitor::RunMonitor;
 use crate::launcher::checkpoint_request::CheckpointRequest;
 
-/// The progress toward `--target`. Both methods return a message if the run has to continue past it.
+/// The progress toward `--target`. Both methods may return a message for the user.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Target {
     /// The run ends on its own.
@@ -16,26 +16,41 @@ pub(super) enum Target {
     /// The accuracy is reached, and the requested checkpoint will be the final model.
     Saving(f64, CheckpointRequest),
     Saved,
+    /// The accuracy is reached, and the scripts have been told to stop training and run to their end.
+    Concluded(f64),
 }
 
 impl Target {
     /// A run with rounds ends after the current one. In other modes the workers are at different steps, so a
-    /// checkpoint is needed to get the same pushes on every shard.
+    /// checkpoint is needed to get the same pushes on every shard. A script with a strategy is never terminated,
+    /// because it may still have to save its model.
     pub(super) async fn on_evaluation(
         &mut self,
         evaluation: &Evaluation,
         plan: &Plan,
         monitor: &mut RunMonitor,
     ) -> Option<String> {
-        let Self::Accuracy(target) = *self else { return None };
+        // A rollback may undo the conclusion, so every evaluation that reaches the target repeats it.
+        let (Self::Accuracy(target) | Self::Concluded(target)) = *self else { return None };
         evaluation.metrics.accuracy.filter(|&accuracy| accuracy >= target)?;
         let next = match plan.goal() {
+            _ if plan.training.share.is_some() => {
+                monitor.statuses()?.conclude().await.map(|()| Self::Concluded(target))
+            }
             Goal::Rounds(_) => monitor.statuses()?.conclude().await.map(|()| Self::None),
             Goal::Examples(_) => {
                 monitor.request_checkpoint().await?.map(|request| Self::Saving(target, request))
             }
         };
-        next.map(|next| *self = next).err().map(|error| format!("the run continues past its target: {error}"))
+        match (next, *self) {
+            (_, Self::Concluded(_)) => None,
+            (Ok(next), _) => {
+                *self = next;
+                matches!(next, Self::Concluded(_))
+                    .then(|| "the target accuracy is reached; stopping".to_owned())
+            }
+            (Err(error), _) => Some(format!("the run continues past its target: {error}")),
+        }
     }
 
     /// If the checkpoint has failed, the next evaluation that reaches the target requests another.

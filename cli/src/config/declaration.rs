@@ -1,0 +1,42 @@
+//! Checks the flags whose validity depends on what a script declares when it joins.
+
+use windlass_common::plan::Plan;
+use windlass_common::schedule::Shape;
+
+use super::model_spec::ModelSpec;
+use super::run_config::RunConfig;
+use crate::args::HostingFlag;
+use crate::error::{Failure, Outcome};
+
+/// The flags that configure the servers' optimizer.
+const OPTIMIZER_FLAGS: [&str; 5] = ["optimizer", "lr", "weight-decay", "schedule", "warmup"];
+
+impl RunConfig {
+    /// Checks the flags against a script's declaration, for the plan of a new or resumed run.
+    ///
+    /// # Errors
+    /// If a flag contradicts the script, or would have no effect on it.
+    pub(crate) fn check_declaration(&self, script: &ModelSpec, plan: &Plan) -> Outcome<()> {
+        if self.given.has("partition") && script.share.is_none() {
+            return Err(Failure::usage("`--partition` cannot be used with train_clients() or a Flower app")
+                .with_hint("each client loads its own data, so partition it in the script"));
+        }
+        let optimizer_flag = OPTIMIZER_FLAGS.into_iter().find(|flag| self.given.has(flag));
+        if let (Some(flag), Some(optimizer)) = (optimizer_flag, &script.optimizer) {
+            let message = format!("`--{flag}` conflicts with the script's own server optimizer, {optimizer}");
+            return Err(Failure::usage(message).with_hint("omit the flag, and set this in the script"));
+        }
+        if self.settings.federated.hosting == Some(HostingFlag::Balanced) && script.needs_fixed_hosting() {
+            return Err(Failure::usage("`--hosting balanced` cannot be used with this script")
+                .with_hint("a client's data or state exists only on its worker, so use `--hosting fixed`"));
+        }
+        let is_constant = plan.schedule.shape == Shape::Constant && plan.schedule.warm_up == 0.0;
+        if plan.mode.local().is_some() && plan.is_open() && !is_constant {
+            let message =
+                "`--schedule` and `--warmup` require the length of the run, which only the script knows";
+            return Err(Failure::usage(message)
+                .with_hint("schedule the learning rate of the script's optimizer instead"));
+        }
+        Ok(())
+    }
+}

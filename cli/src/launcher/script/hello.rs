@@ -1,0 +1,140 @@
+//! Tells a script's process what it must know about its run before it declares its model.
+
+use std::path::{Path, PathBuf};
+
+use serde::Serialize;
+use windlass_common::codec::Codec;
+use windlass_common::plan::{Every, Membership, Mode, Plan, Share};
+
+use super::ScriptOptions;
+use crate::args::ModeName;
+
+/// The launcher's first message to a process.
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct Hello {
+    pub(super) rank: u32,
+    pub(super) size: u32,
+    pub(super) seed: u64,
+    /// The format of the plan. A run that resumes has the one that it began with.
+    format: u32,
+    mode: String,
+    /// The strategy, if the run already has a plan with one.
+    share: Option<Share>,
+    /// The flag that rules out averaging gradients, if there is one.
+    averaging_obstacle: Option<&'static str>,
+    partition: String,
+    /// The number of data partitions: one for each worker that may join.
+    clients: u32,
+    is_elastic: bool,
+    is_compressed: bool,
+    keeps_checkpoints: bool,
+    /// Whether every update of the servers has one push from each worker.
+    is_lockstep: bool,
+    /// The interval between synchronizations. Without either, the worker pushes in every step.
+    every_steps: Option<u64>,
+    every_seconds: Option<u64>,
+    /// With 2, the worker keeps training while its last push is answered.
+    in_flight: u32,
+    /// The run directory, where the worker saves what it needs after a restart.
+    directory: PathBuf,
+    init_from: Option<PathBuf>,
+    extends: bool,
+    /// Whether an earlier process of this worker has asked to be restarted without skipping any work.
+    pub(super) starts_over: bool,
+    /// Whether this process evaluates the model instead of training it.
+    evaluates: bool,
+    /// In federated modes without rounds, a limit on the updates of all clients together.
+    client_updates: Option<u64>,
+}
+
+impl Hello {
+    /// The message for worker 0.
+    pub(super) fn new(plan: &Plan, run: &Path, options: &ScriptOptions) -> Self {
+        let interval = plan.training.interval;
+        let every = interval.map(|interval| interval.every);
+        let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+        Self {
+            rank: 0,
+            size: plan.cluster.workers,
+            seed: plan.seed,
+            format: plan.format,
+            mode: ModeName::of(&plan.mode).to_string(),
+            share: plan.training.share,
+            averaging_obstacle: plan.averaging_obstacle(),
+            partition: plan.clients.partition.to_string(),
+            clients: plan.cluster.workers_max(),
+            is_elastic: plan.cluster.membership != Membership::Fixed,
+            is_compressed: [plan.codecs.push, plan.codecs.pull] != [Codec::F32; 2],
+            keeps_checkpoints: plan.checkpoints.every != Every::Never,
+            is_lockstep: is_lockstep(plan),
+            every_steps: if let Some(Every::Steps(steps)) = every { Some(steps) } else { None },
+            every_seconds: if let Some(Every::Seconds(seconds)) = every { Some(seconds) } else { None },
+            in_flight: interval.map_or(plan.mode.in_flight(), |interval| interval.in_flight),
+            directory: absolute(run),
+            init_from: options.init_from.as_deref().map(absolute),
+            extends: options.extends,
+            starts_over: false,
+            evaluates: false,
+            client_updates: options.client_updates,
+        }
+    }
+
+    pub(super) fn for_evaluator(&self) -> Self {
+        Self { evaluates: true, ..self.clone() }
+    }
+}
+
+fn is_lockstep(plan: &Plan) -> bool {
+    let is_timed = plan.training.interval.is_some_and(|interval| matches!(interval.every, Every::Seconds(_)));
+    match &plan.mode {
+        Mode::Sync { backup } => *backup == 0 && !is_timed,
+        Mode::Fedavg(fedavg) => fedavg.quorum == plan.clients.count && fedavg.deadline_ms.is_none(),
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::testing::script_plan;
+
+    fn hello(flags: &str) -> Value {
+        let hello = Hello::new(&script_plan(flags, "updates"), Path::new("run"), &ScriptOptions::default());
+        serde_json::to_value(hello).unwrap()
+    }
+
+    #[test]
+    fn the_greeting_describes_the_run() {
+        for (flags, field, value) in [
+            ("", "share", json!("updates")),
+            ("", "averaging_obstacle", json!(null)),
+            ("--sync-every 5", "averaging_obstacle", json!("--sync-every")),
+            ("--partition shards:2", "partition", json!("shards:2")),
+            ("", "clients", json!(3)),
+            ("--membership elastic --workers-max 5", "clients", json!(5)),
+            ("--mode diloco", "is_elastic", json!(true)),
+            ("", "is_compressed", json!(false)),
+            ("--pull-codec bf16", "is_compressed", json!(true)),
+            ("--checkpoint-every never", "keeps_checkpoints", json!(false)),
+        ] {
+            assert_eq!(hello(flags)[field], value, "{flags}");
+        }
+    }
+
+    #[test]
+    fn workers_are_in_lockstep_if_every_update_needs_all_of_them() {
+        for flags in
+            ["", "--mode diloco", "--mode fedavg", "--mode fedavg --membership elastic --workers-max 5"]
+        {
+            assert_eq!(hello(flags)["is_lockstep"], true, "{flags}");
+        }
+        let partial =
+            ["--cohort 2", "--quorum 2", "--round-deadline 1s"].map(|flag| format!("--mode fedavg {flag}"));
+        let others = ["--backup 1", "--sync-every 5s", "--mode async", "--mode fedbuff"];
+        for flags in partial.iter().map(String::as_str).chain(others) {
+            assert_eq!(hello(flags)["is_lockstep"], false, "{flags}");
+        }
+    }
+}
