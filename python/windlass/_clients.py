@@ -1,17 +1,39 @@
 """Federated learning with a user-defined function that trains one client."""
 
+import contextlib
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike
 
-from ._errors import refused
-from ._launcher import launcher
-from ._run import FEDERATED_MODES, Arrays, FlatLayout
+from ._errors import refused, with_hint
+from ._launcher import FEDERATED_MODES, launcher
+from ._layout import Arrays, Flat, FlatLayout
+from ._windlass import Client, Refused, RunEnded
 
 Fit = Callable[[Arrays, dict[str, Any]], tuple[Sequence[ArrayLike], int, dict[str, Any]]]
+
+
+class Diverged(RunEnded):
+    """Parameters are no longer finite. `what` names them."""
+
+    def __init__(self, what: str) -> None:
+        problem = f"training diverged: {what} contains NaN or infinity"
+        super().__init__(with_hint(problem, hint="lower the learning rate, or check the clients' data"))
+
+
+@contextlib.contextmanager
+def aborting_on_error(run: Client) -> Iterator[None]:
+    """Fails the run for all workers if training diverges or Windlass rejects what a client has returned."""
+    try:
+        yield
+    except (Diverged, Refused) as error:
+        # Another worker may already have ended the run.
+        with contextlib.suppress(RunEnded):
+            run.abort(str(error).replace("\nhint: ", "; hint: "), diverged=isinstance(error, Diverged))
+        raise
 
 
 def train_clients(
@@ -41,11 +63,12 @@ def train_clients(
             A separate process calls it during training.
 
     Returns:
-        The final parameters, with the shapes and dtypes of `parameters`.
+        The final parameters, with the shapes and dtypes of `parameters`. Integer arrays are averaged and
+        rounded, and never pass through a server optimizer.
 
     Raises:
         Refused: If `clients` or `rounds` is less than 1, or the mode is not federated.
-        RunEnded: If the run fails or the servers cannot be reached.
+        RunEnded: If a parameter becomes NaN or infinite, the run fails, or the servers cannot be reached.
 
     Example:
         def fit(parameters, config):
@@ -69,6 +92,7 @@ def train_clients(
         delta = np.empty_like(values)
         layout.pack(trained, delta)
         np.subtract(values, delta, out=delta)
+        _check_finite(delta, f"the update of client {client} in round {round_}")
         return delta, examples, float(metrics.get("loss", math.nan))
 
     connection = launcher()
@@ -77,30 +101,41 @@ def train_clients(
             deltas = [train(client, round_)[:2] for client in range(clients)]
             total = sum(examples for _, examples in deltas)
             values = values - sum(delta * np.float32(examples / total) for delta, examples in deltas)
+        _check_finite(values, "the final model")
         return layout.unpack(values)
     if connection.mode not in FEDERATED_MODES:
         raise refused(
             f"train_clients() requires a federated mode, but the mode is `{connection.mode}`",
             hint="use `--mode fedavg`, `--mode fedbuff` or `--mode fedasync`",
         )
-    variables = [(f"parameter{index}", np.shape(array)) for index, array in enumerate(parameters)]
+    variables = [(f"parameter{index}", shape) for index, shape in enumerate(layout.shapes)]
     if connection.is_evaluator and evaluate is not None:
         connection.serve_evaluations(variables, values, lambda flat: evaluate(layout.unpack(flat)))
     options: dict[str, Any] = {"clients": clients, "rounds": rounds, "fraction": fraction}
+    is_integer = [np.asarray(array).dtype.kind in "iub" for array in parameters]
+    if any(is_integer):
+        options["updates"] = [{"by": "change"} if i else {"by": "optimizer", "rate": 1.0} for i in is_integer]
     run = connection.join(variables, values, evaluates=evaluate is not None, **options)
-    step = run.pull(values)
-    if connection.mode != "fedavg":
-        updates = connection.client_updates or rounds * clients
-        for round_ in range(rounds):
-            for client in run.assigned():
-                if step is not None and round_ * clients + client < updates:
-                    delta, examples, loss = train(client, round_)
-                    step = run.push_pull([delta], examples, loss, values, client)
-        step = None
-    # If a server fails, the run can roll back to an earlier round even after the last one.
-    while step is not None or (step := run.result(values)) is not None:
-        for client in run.clients():
-            run.push(*train(client, step), client)
+    with aborting_on_error(run):
         step = run.pull(values)
+        if connection.mode != "fedavg":
+            updates = connection.client_updates or rounds * clients
+            for round_ in range(rounds):
+                for client in run.assigned():
+                    if step is not None and round_ * clients + client < updates:
+                        delta, examples, loss = train(client, round_)
+                        step = run.push_pull([delta], examples, loss, values, client)
+            step = None
+        # If a server fails, the run can roll back to an earlier round even after the last one.
+        while step is not None or (step := run.result(values)) is not None:
+            for client in run.clients():
+                run.push(*train(client, step), client)
+            step = run.pull(values)
+        _check_finite(values, "the final model")
     run.leave()
     return layout.unpack(values)
+
+
+def _check_finite(values: Flat, what: str) -> None:
+    if not np.isfinite(values).all():
+        raise Diverged(what)

@@ -1,10 +1,22 @@
-"""Flower apps under `windlass flower`."""
+"""Flower apps under `windlass flower` give what Flower's own strategies give over an in-process grid."""
+
+import contextlib
+import copy
+import importlib
+import json
+import os
+import runpy
+import signal
+import sys
 
 import numpy as np
 import pytest
 from workspace import requires
 
-pytestmark = requires("flwr")
+import windlass
+
+needs_flower = requires("flwr")
+CLIENTS = 4
 
 PROJECT = """
 [tool.flwr.app.components]
@@ -12,77 +24,500 @@ serverapp = "app:server"
 clientapp = "app:client"
 
 [tool.flwr.app.config]
-rounds = 1
+strategy = "FedAvg()"
+rounds = 4
 client.scale = 1.0
+# The rounds in which clients raise an exception, as "ROUND:CLIENT ...".
+failures = ""
 """
 
-# Client c has c + 1 examples, and adds scale * c * (round number) to the parameters.
+# Each client moves the weights toward its own target. What it returns depends on its state, which both
+# training and evaluation change, and on the strategy's config.
 APP = """
+import json, os, pathlib, signal, time
 import numpy as np
-from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
-from flwr.serverapp import ServerApp, strategy
+from flwr.serverapp import ServerApp
+from flwr.serverapp.strategy import *
 
 client, server = ClientApp(), ServerApp()
 
+def log(name, *words):
+    with open(name, "a") as file:
+        print(*words, file=file)
+
+def fault(*place):
+    "Once, at the place that FAULT names: kills this process, or waits while the test does something."
+    action, _, where = os.environ.get("FAULT", "").partition(" ")
+    if where == " ".join(map(str, place)) and not os.path.exists("faulted"):
+        pathlib.Path("faulted").touch()
+        if action == "kill":
+            os.kill(os.getpid(), signal.SIGKILL)
+        while not os.path.exists("continue"):
+            time.sleep(0.02)
+
+def receive(message, context, phase):
+    c, config = context.node_config["partition-id"], message.content["config"]
+    assert context.node_config["num-partitions"] == 4
+    fault(phase, config["server-round"], c)
+    log(phase + ".log", config["server-round"], c)
+    state = context.state.setdefault("counts", MetricRecord({"train": 0, "evaluate": 0}))
+    state[phase] += 1
+    if f"{config['server-round']}:{c}" in context.run_config["failures"].split():
+        raise OSError("no data today")
+    return c, config, state, message.content["arrays"]
+
 @client.train()
 def train(message, context):
-    c, config = context.node_config["partition-id"], message.content["config"]
-    assert context.node_config["num-partitions"] == 3 and config["note"] == "from the server"
-    (w,) = message.content["arrays"].to_numpy_ndarrays()
-    arrays = ArrayRecord([w + context.run_config["client.scale"] * c * config["server-round"]])
-    metrics = MetricRecord({"num-examples": c + 1})
+    c, config, counts, arrays = receive(message, context, "train")
+    w, batches = arrays["w"].numpy(), arrays["batches"].numpy()
+    previous = context.state["previous"]["w"].numpy() if "previous" in context.state else 0
+    target = np.sin(np.arange(6.0).reshape(2, 3) + c) * context.run_config["client.scale"]
+    step = config["lr"] * (target - w) / (1 + config.get("proximal-mu", 0))
+    w = (w + step + 0.1 * previous + 0.01 * counts["train"] + 0.02 * counts["evaluate"]).astype(np.float32)
+    context.state["previous"] = ArrayRecord({"w": Array(np.asarray(step))})
+    # Clients must not see each other's changes to the message.
+    config["lr"] = 0.0
+    arrays = ArrayRecord({"w": Array(w), "batches": Array(np.asarray(batches + c + 1))})
+    metrics = MetricRecord({"num-examples": 10 + 3 * c, "loss": float(np.square(target - w).mean())})
     return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=message)
 
 @client.evaluate()
 def evaluate(message, context):
-    c = context.node_config["partition-id"]
-    (w,) = message.content["arrays"].to_numpy_ndarrays()
-    metrics = MetricRecord({"num-examples": c + 1, "loss": float(w[0] + c)})
+    c, config, counts, arrays = receive(message, context, "evaluate")
+    loss = float(arrays["w"].numpy().sum() + c + counts["train"])
+    metrics = MetricRecord({"num-examples": c + 1, "loss": loss, "pair": [float(c), config["offset"]]})
     return Message(RecordDict({"metrics": metrics}), reply_to=message)
+
+class Adaptive(FedProx):
+    "Selects its own clients, sends each a different config, and adapts to their evaluations."
+    factor = 1.0
+
+    def configure_train(self, server_round, arrays, config, grid):
+        config["lr"] *= 0.9
+        messages = super().configure_train(server_round, arrays, config, grid)
+        for message in sorted(messages, key=lambda m: m.metadata.dst_node_id):
+            node = message.metadata.dst_node_id
+            if (node + server_round) % 3:
+                own = ConfigRecord({**config, "lr": config["lr"] * self.factor / node})
+                yield Message(RecordDict({"arrays": arrays, "config": own}), node, "train")
+
+    def aggregate_evaluate(self, server_round, replies):
+        metrics = super().aggregate_evaluate(server_round, replies)
+        self.factor = 1 + np.tanh(metrics["loss"] / 10).item()
+        return metrics
+
+def central(server_round, arrays):
+    fault("central", server_round)
+    log("central.log", server_round)
+    return MetricRecord({"accuracy": server_round / 10, "sum": float(arrays["w"].numpy().sum())})
 
 @server.main()
 def main(grid, context):
-    config = ConfigRecord({"note": "from the server"})
-    initial = ArrayRecord([np.zeros(2)])
-    result = strategy.FedAvg().start(grid, initial, context.run_config["rounds"], train_config=config)
-    with open("results", "a") as file:
-        print(result.arrays.to_numpy_ndarrays()[0][0], file=file)
+    log("server.log", "started")
+    initial = ArrayRecord({"w": Array(np.zeros((2, 3), np.float32)), "batches": Array(np.array(0))})
+    strategy = eval(context.run_config["strategy"])
+    result = strategy.start(
+        grid, initial, context.run_config["rounds"], train_config=ConfigRecord({"lr": 0.5}),
+        evaluate_config=ConfigRecord({"offset": 2.0}), evaluate_fn=central,
+    )
+    found = {name: array.numpy().tolist() for name, array in result.arrays.items()}
+    for history in "train_metrics_clientapp", "evaluate_metrics_clientapp", "evaluate_metrics_serverapp":
+        for server_round, metrics in getattr(result, history).items():
+            found |= {f"{history} {server_round} {name}": value for name, value in metrics.items()}
+    log("result.json", json.dumps(found))
 """
 
 
-def flower(workspace, app, *flags, code=0):
-    (workspace.path / "app").mkdir()
+class OracleGrid:
+    """Like Flower's simulation, this copies messages, and discards the state of a client that raises."""
+
+    def __init__(self, client_app, run_config):
+        from flwr.app import Context, RecordDict
+
+        self.client_app = client_app
+        self.contexts = {
+            c + 1: Context(1, c + 1, {"partition-id": c, "num-partitions": CLIENTS}, RecordDict(), run_config)
+            for c in range(CLIENTS)
+        }
+
+    def get_node_ids(self):
+        return list(self.contexts)
+
+    def send_and_receive(self, messages, timeout):
+        from flwr.app import Error, Message
+
+        replies = []
+        for message in map(copy.deepcopy, list(messages)):
+            context = copy.deepcopy(self.contexts[message.metadata.dst_node_id])
+            try:
+                replies.append(self.client_app(message, context))
+                self.contexts[context.node_id] = context
+            except OSError as error:
+                replies.append(Message(Error(2, str(error)), reply_to=message))
+        return replies
+
+
+def oracle(workspace, app=APP, **settings):
+    """Returns the app's result with Flower's own strategy."""
+    from flwr.app import Context, RecordDict
+
+    with contextlib.suppress(ImportError):
+        identity = importlib.import_module("flwr.supercore.task_identity").TaskIdentity
+        identity.task_id = identity.run_id = identity.node_id = 1
+    config = {"strategy": "FedAvg()", "rounds": 4, "client.scale": 1.0, "failures": ""} | settings
+    (workspace.path / "oracle").mkdir()
+    workspace.write(app, "oracle/app.py")
+    with contextlib.chdir(workspace.path / "oracle"):
+        module = runpy.run_path("app.py")
+        module["server"](OracleGrid(module["client"], config), Context(1, 0, {}, RecordDict(), config))
+    return workspace.json("oracle/result.json")
+
+
+def start(workspace, flags="", *, app=APP, fault="", launcher=("windlass", "flower"), **settings):
+    (workspace.path / "app").mkdir(exist_ok=True)
     workspace.write(PROJECT, "app/pyproject.toml")
     workspace.write(app, "app/app.py")
-    return workspace.run("windlass", "flower", "app", "--run-dir", "run", "--clients", 3, *flags, code=code)
+    overrides = " ".join(f"{name}={json.dumps(value)}" for name, value in settings.items())
+    if launcher[0] == "windlass" and "--resume" not in flags:
+        flags += " --run-dir run" + " --workers 2" * ("--workers" not in flags)
+    arguments = "app", "--clients", CLIENTS, "--run-config", overrides, *flags.split()
+    return workspace.start(*launcher, *arguments, env={"FAULT": fault})
 
 
-def test_fedavg_and_federated_evaluation_are_weighted_by_examples(workspace):
-    flower(workspace, APP, "--workers", 2, "--run-config", "rounds=3 client.scale=0.5")
-    mean_client = np.average([0, 1, 2], weights=[1, 2, 3])
-    expected = 0.5 * mean_client * (1 + 2 + 3)
-    np.testing.assert_allclose(workspace.model()["parameter0"], expected, rtol=1e-6)
-    assert workspace.summary()["test_loss"] == pytest.approx(expected + mean_client)
-    # Only one process runs the code after the strategy.
-    (result,) = (workspace.path / "results").read_text().split()
-    assert float(result) == pytest.approx(expected)
+def assert_matches_flower(workspace, app=APP, **settings):
+    found, expected = workspace.json("result.json"), oracle(workspace, app, **settings)
+    assert found.keys() == expected.keys()
+    for name in expected:
+        np.testing.assert_allclose(found[name], expected[name], rtol=1e-6, atol=1e-5, err_msg=name)
+    return expected
 
 
+def lines(workspace, name):
+    return (workspace.path / name).read_text().splitlines()
+
+
+def replaced(old, new):
+    assert APP.count(old) == 1
+    return APP.replace(old, new)
+
+
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+@needs_flower
+def test_fedavg_with_state_dropouts_and_histories(workspace):
+    # No client succeeds in round 3.
+    settings = {"failures": "1:0 2:3 3:0 3:1 3:2 3:3", "client.scale": 0.5}
+    done = start(workspace, "--servers 2", **settings).finish()
+    expected = assert_matches_flower(workspace, **settings)
+    assert "client 3 failed to train, and drops out of the round: OSError: no data today" in done.stderr
+    np.testing.assert_allclose(workspace.model()["parameter0"], expected["w"], atol=1e-5)
+    assert workspace.summary()["test_accuracy"] == pytest.approx(0.4)
+    # Everything is called as often as under Flower.
+    for log in "server.log", "central.log", "train.log", "evaluate.log":
+        assert sorted(lines(workspace, log)) == sorted(lines(workspace, f"oracle/{log}"))
+
+
+@needs_flower
+@pytest.mark.parametrize(
+    ("strategy", "flags"),
+    [
+        ("Adaptive(proximal_mu=0.3)", "--workers 3"),
+        ("FedAvgM(server_learning_rate=0.7, server_momentum=0.6)", "--workers 1"),
+        ("FedAdagrad(eta=0.2, tau=0.05)", "--workers 1"),
+        slow("FedProx(proximal_mu=0.3)", ""),
+        slow("FedAvgM()", ""),
+        slow("FedAvgM(server_learning_rate=0.5)", "--workers 4"),
+        slow("FedAvg(fraction_evaluate=0)", "--membership elastic"),
+        slow("FedAvg(fraction_train=0.5)", "--fraction 1"),
+    ],
+)
+def test_strategies_match_flower(workspace, strategy, flags):
+    start(workspace, flags, strategy=strategy, failures="2:0").finish()
+    assert_matches_flower(workspace, strategy=strategy.replace("fraction_train=0.5", ""), failures="2:0")
+
+
+@needs_flower
+@pytest.mark.parametrize("strategy", ["FedAdam(eta=0.2, tau=0.05)", "FedYogi()", slow("FedAdam()")])
+def test_adaptive_strategies_match_flower(workspace, strategy):
+    # The bias correction also holds if the first client, or every client, fails.
+    settings = {"strategy": strategy, "failures": "2:0 3:0 3:1 3:2 3:3"}
+    start(workspace, **settings).finish()
+    assert_matches_flower(workspace, **settings)
+
+
+@needs_flower
+@pytest.mark.parametrize(
+    ("strategy", "flags", "cohort"),
+    [("FedAvg(0.3, 0.5, min_train_nodes=1)", "--workers 3", 1), slow("FedAvg(1, 0.5)", "--cohort 3", 3)],
+)
+def test_a_fraction_of_the_clients_takes_part(workspace, strategy, flags, cohort):
+    app = replaced("evaluate_fn=central", "evaluate_fn=None")
+    start(workspace, flags, app=app, strategy=strategy, rounds=6).finish()
+    for log, count in ("train.log", cohort), ("evaluate.log", 2):
+        rounds = sorted(int(line.split()[0]) for line in lines(workspace, log))
+        assert rounds == sorted(list(range(1, 7)) * count)
+    loss = workspace.json("result.json")["evaluate_metrics_clientapp 6 loss"]
+    assert workspace.summary()["test_loss"] == pytest.approx(loss)
+
+
+@needs_flower
+@pytest.mark.parametrize(
+    "place",
+    [
+        "train 3 2",
+        "train 3 3",
+        slow("evaluate 2 1"),
+        slow("evaluate 4 0"),
+        slow("central 2"),
+        slow("central 4"),
+    ],
+)
+def test_a_killed_worker_changes_nothing(workspace, place):
+    # Rank 0 has the even clients, and has trained client 0 when it is killed in client 2.
+    strategy = "Adaptive()" if place != "train 3 2" else "FedAdam()"
+    start(workspace, strategy=strategy, fault=f"kill {place}").finish()
+    assert sum(workspace.summary()["restarts"]) == 1
+    assert_matches_flower(workspace, strategy=strategy)
+
+
+def wait_in_round_5(workspace, strategy, flags):
+    process = start(workspace, flags, strategy=strategy, rounds=6, fault="wait train 5 1")
+    process.until((workspace.path / "faulted").exists)
+    return process
+
+
+@needs_flower
+@pytest.mark.parametrize(
+    ("stop", "every"),
+    [(signal.SIGKILL, "3steps"), slow(signal.SIGTERM, "1steps"), slow(signal.SIGKILL, "never")],
+)
+def test_a_resumed_run_repeats_rounds_with_the_state_of_that_time(workspace, stop, every):
+    process = wait_in_round_5(workspace, "Adaptive()", f"--checkpoint-every {every}")
+    if every != "never":
+        process.until(lambda: workspace.events("checkpoint"))
+    process.send_signal(stop)
+    process.finish(code=None)
+    done = start(workspace, "--resume run --workers 3", strategy="Adaptive()", rounds=6).finish()
+    assert "differ" not in done.stderr
+    assert_matches_flower(workspace, strategy="Adaptive()", rounds=6)
+    assert lines(workspace, "central.log") == list("0123456")
+    assert lines(workspace, "train.log").count("1 0") == (2 if every == "never" else 1)
+
+
+@needs_flower
+@pytest.mark.slow
+def test_a_resumed_run_reports_lost_client_state(workspace):
+    process = wait_in_round_5(workspace, "FedAvg()", "--checkpoint-every 3steps")
+    process.until(lambda: workspace.events("checkpoint"))
+    process.terminate()
+    process.finish(code=None)
+    (workspace.path / "run/flower").rename(workspace.path / "elsewhere")
+    assert "client state are lost" in start(workspace, "--resume run", rounds=6).finish().stderr
+
+
+@needs_flower
+@pytest.mark.parametrize("server", [slow(0), 1])
+def test_a_rollback_changes_nothing(workspace, server):
+    process = wait_in_round_5(workspace, "Adaptive()", "--servers 2 --checkpoint-every 3steps")
+    process.until(lambda: workspace.events("checkpoint"))
+    os.kill(child_with_argument(process, f"server-{server}.pem"), signal.SIGKILL)
+    (workspace.path / "continue").touch()
+    process.finish()
+    assert workspace.events("restored")
+    assert_matches_flower(workspace, strategy="Adaptive()", rounds=6)
+
+
+def child_with_argument(process, suffix):
+    for thread in os.listdir(f"/proc/{process.pid}/task"):
+        with (
+            contextlib.suppress(FileNotFoundError),
+            open(f"/proc/{process.pid}/task/{thread}/children") as file,
+        ):
+            for child in file.read().split():
+                with open(f"/proc/{child}/cmdline") as arguments:
+                    if f"{suffix}\0" in arguments.read():
+                        return int(child)
+    raise AssertionError(f"no child process has an argument that ends in {suffix}")
+
+
+@needs_flower
+@pytest.mark.slow
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_worker_that_does_not_return_is_reported(workspace, rank):
+    process = start(workspace, "--restarts 0 --rejoin-timeout 1", fault=f"kill train 2 {rank}")
+    message = (
+        "round 2 closed without 2 clients" if rank else "worker 0 runs the ServerApp, and did not rejoin"
+    )
+    assert message in process.finish(code=0 if rank else 5).stderr
+
+
+@needs_flower
+@pytest.mark.slow
+def test_the_result_is_returned_at_the_target(workspace):
+    start(workspace, "--target 0.2", rounds=10000).finish()
+    assert_matches_flower(workspace, rounds=workspace.summary()["rounds"])
+
+
+@needs_flower
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", ["--pull-codec int8", "--round-deadline 20s", "--cohort 2 --ask 3"])
+def test_every_round_is_evaluated_with_other_flags(workspace, flags):
+    start(workspace, flags).finish()
+    assert lines(workspace, "central.log") == list("01234")
+    assert [e["accuracy"] for e in workspace.summary()["evaluations"]] == pytest.approx(
+        [0, 0.1, 0.2, 0.3, 0.4]
+    )
+
+
+@needs_flower
+@pytest.mark.parametrize("mode", ["fedbuff", slow("fedasync")])
+def test_asynchronous_modes(workspace, mode):
+    start(workspace, f"--mode {mode} --workers 1", strategy="FedProx(proximal_mu=0.1)").finish()
+    assert sorted(lines(workspace, "train.log")) == [f"{r} {c}" for r in range(1, 5) for c in range(CLIENTS)]
+    np.testing.assert_allclose(workspace.json("result.json")["w"], workspace.model()["parameter0"])
+
+
+@needs_flower
+def test_without_the_launcher_any_strategy_runs(workspace):
+    settings = {"strategy": "FedMedian( )", "failures": "2:1 3:1"}
+    start(workspace, launcher=(sys.executable, "-m", "windlass.flower"), **settings).finish()
+    assert_matches_flower(workspace, **settings)
+
+
+@needs_flower
+def test_divergence_fails_the_run(workspace):
+    app = replaced('config["lr"] = 0.0', 'w[0, 0] = np.nan if (c, config["server-round"]) == (1, 2) else 0')
+    done = start(workspace, app=app).finish(code=5)
+    assert "the array `w` of client 1 in round 2 contains NaN" in done.stderr
+    assert workspace.summary()["failure_kind"] == "diverged"
+
+
+@needs_flower
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
-        ("FedAvg()", "FedMedian()", "strategy FedMedian is not supported\nhint: "),
-        ("    initial =", "    grid.get_node_ids()\n    initial =", "uses grid.get_node_ids"),
+        ('eval(context.run_config["strategy"])', "FedMedian()", "strategy FedMedian is not supported"),
+        (
+            'config["lr"] = 0.0',
+            "1 / 0",
+            "every client failed in every round, the first with ZeroDivisionError",
+        ),
+        slow('log("server.log", "started")', "grid.send_and_receive([])", "uses grid.send_and_receive"),
+        slow('"w": Array(w)', '"w": Array(w.T)', "has the shape (3, 2), but the initial array has (2, 3)"),
+        slow('config["lr"] = 0.0', "batches = batches + 2**25", "has integers beyond 16777216"),
+        slow('"batches": Array(np.asarray(batches + c + 1))', "", "different keys, such as `batches`"),
+        slow("10 + 3 * c", "0.5", "`num-examples` of client 0 in round 1 is 0.5"),
+        slow('log("central.log", server_round)', "1 / (2 - server_round)", "ZeroDivisionError"),
+        slow(
+            "    found = {name", "    FedAvg().start(grid, initial)\n    found = {name", "a second strategy"
+        ),
+        slow("@server.main()", "", "`server_fn` is not supported"),
     ],
-    ids=["strategy", "grid"],
+    ids=lambda text: "".join(filter(str.isalnum, text))[:12],
 )
-def test_unsupported_apps_are_rejected(workspace, old, new, message):
-    assert message in flower(workspace, APP.replace(old, new), "--workers", 1, code=5).stderr
+def test_what_cannot_work_is_rejected(workspace, old, new, message):
+    assert message in start(workspace, "--workers 1", app=replaced(old, new)).finish(code=5).stderr
 
 
+@needs_flower
 def test_a_directory_without_an_app_is_rejected(workspace):
-    assert (
-        "is not a Flower app\nhint: "
-        in workspace.run("windlass", "flower", ".", "--workers", 1, code=5).stderr
-    )
+    done = workspace.run("windlass", "flower", ".", "--workers", 1, code=5)
+    assert "is not a Flower app\nhint: " in done.stderr
+
+
+@needs_flower
+def test_only_strategies_with_flowers_aggregation_are_accepted():
+    from flwr.serverapp import strategy
+
+    from windlass.flower._strategy import check_supported
+
+    class Custom(strategy.FedAvg):
+        def aggregate_train(self, server_round, replies):
+            return super().aggregate_train(server_round, replies)
+
+    class Mixed(strategy.FedAdam, Custom):
+        pass
+
+    patched, warm = strategy.FedAvg(), strategy.FedAdam()
+    patched.aggregate_train, warm.m_t = print, {"w": np.ones(1)}
+    private = strategy.DifferentialPrivacyServerSideFixedClipping(strategy.FedAvg(), 1.0, 1.0, 2)
+    for rejected in Custom(), Mixed(), patched, warm, private:
+        with pytest.raises(windlass.Refused, match="\nhint: "):
+            check_supported(rejected)
+    check_supported(type("Subclass", (strategy.FedYogi,), {})())
+
+
+@needs_flower
+def test_the_run_config_is_parsed_as_in_flower(tmp_path):
+    from windlass.flower._app import _run_config
+
+    defaults = {"title": "none", "model": {"depth": 1}, "fast": False}
+    expected = {"title": "first try", "model.depth": 3, "fast": False}
+    assert _run_config(defaults, "title='first try'  model.depth=3") == expected
+    (tmp_path / "settings.toml").write_text('title = "first try"\n[model]\ndepth = 3')
+    assert _run_config(defaults, str(tmp_path / "settings.toml")) == expected
+    for text, message in ("depth=2", "is not in the app's"), ("title=x", "invalid"), ("fast", "no setting"):
+        with pytest.raises(windlass.Refused, match=message):
+            _run_config(defaults, text)
+
+
+@needs_flower
+def test_a_whole_mean_of_integers_survives_truncation():
+    from windlass.flower._model import Model
+
+    record = Model([("batches", (2,), "int64")]).unpack(np.float32([29.999998, 29.5]))
+    assert record["batches"].numpy().tolist() == [30, 29.5]
+
+
+@pytest.mark.parametrize("version", ["1.26.1", "1.43.0", "2.0.0"])
+def test_other_flower_versions_are_rejected(monkeypatch, version):
+    from windlass.flower import main
+
+    monkeypatch.setattr("importlib.metadata.version", lambda name: version)
+    monkeypatch.setattr("sys.argv", ["flower", "app"])
+    with pytest.raises(SystemExit, match=f"Flower {version} is not supported\nhint: .*flwr>=1.27,<1.43"):
+        main()
+
+
+def test_pruning_retains_the_state_of_the_oldest_checkpoint(tmp_path):
+    from windlass.flower._journal import Journal
+
+    journal = Journal(tmp_path)
+    for round_ in range(1, 6):
+        journal.write_state(0, round_, "train", {"round": round_})
+    journal.prune(3)
+    assert len(list((journal.directory / "states/0").iterdir())) == 3
+    assert journal.rewind_state(0, 4, "train") == {"round": 3}
+    assert journal.rewind_state(0, 6, "train") == {"round": 3}
+
+
+def test_train_clients_rounds_integers_and_bypasses_the_server_optimizer(workspace):
+    script = """
+    import numpy as np, windlass
+    def fit(parameters, config):
+        return [parameters[0] + 1, parameters[1] + 7 + config["client"]], [1, 2, 8][config["client"]], {}
+    _, count = windlass.train_clients(fit, [np.zeros(2), np.array(0)], clients=3, rounds=3)
+    print("count", count, count.dtype)
+    """
+    assert "count 27 int64" in workspace.train(script, "--mode fedavg --workers 2 --optimizer fedadam").stdout
+
+
+@pytest.mark.parametrize("mode", ["fedavg", slow("fedbuff")])
+def test_train_clients_fails_the_run_if_it_diverges(workspace, mode):
+    script = """
+    import numpy as np, windlass
+    def fit(parameters, config):
+        return [parameters[0] + (np.inf if config["round"] == 1 else 1)], 1, {}
+    windlass.train_clients(fit, [np.zeros(2)], clients=2, rounds=3)
+    """
+    assert "contains NaN or infinity" in workspace.train(script, f"--mode {mode} --workers 2", code=5).stderr
+    assert workspace.summary()["failure_kind"] == "diverged"
+
+
+def test_train_clients_raises_if_it_diverges_without_the_launcher():
+    with pytest.raises(windlass.RunEnded, match="client 0 in round 0 contains NaN"):
+        windlass.train_clients(lambda p, _: ([p[0] * np.nan], 1, {}), [np.ones(2)], clients=2, rounds=1)

@@ -1,0 +1,10 @@
+"""Runs an unmodified Flower app: `windlass flower APP [flags]`.
+
+Rank 0 runs the ServerApp and its strategy (`_server`). All workers run ClientApps and push their updates
+(`_worker`), and the parameter servers aggregate them. The strategy's messages, the clients' metrics and their
+state are exchanged through files in the run directory (`_journal`), where they also survive a restart.
+"""
+
+from ._main import main
+
+__all__ = ["main"]

@@ -1,0 +1,5 @@
+"""The entry point of `python -m windlass.flower`."""
+
+from ._main import main
+
+main()

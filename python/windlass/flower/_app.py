@@ -1,0 +1,118 @@
+"""Loads a Flower app, and calls its ServerApp and ClientApp."""
+
+import contextlib
+import functools
+import importlib
+import sys
+import tomllib
+import traceback
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from flwr.app import Context, Error, Message, RecordDict
+from flwr.common.config import flatten_dict, parse_config_args
+from flwr.common.constant import ErrorCode
+from flwr.serverapp.strategy import Result, Strategy
+
+from .._errors import refused, warn
+
+
+def node_of(client: int) -> int:
+    """Returns the node id of a client. Node 0 is the ServerApp."""
+    return client + 1
+
+
+def client_of(node: int) -> int:
+    """Returns the client with this node id."""
+    return node - 1
+
+
+class App:
+    """A Flower app's components and run config."""
+
+    def __init__(self, directory: Path, clients: int, overrides: str) -> None:
+        try:
+            settings = tomllib.loads((directory / "pyproject.toml").read_text())["tool"]["flwr"]["app"]
+            self._references = {name: settings["components"][name] for name in ("serverapp", "clientapp")}
+        except (OSError, KeyError) as error:
+            raise refused(
+                f"{directory} is not a Flower app",
+                hint="pass a directory whose pyproject.toml has a [tool.flwr.app.components] table",
+            ) from error
+        self.clients = clients
+        self._run_config = _run_config(settings.get("config", {}), overrides)
+        sys.path.insert(0, str(directory))
+        _set_task_identity()
+        self._client_app = self._load("clientapp")
+
+    def run_server(self, grid: Any, start: Callable[..., Result]) -> None:
+        """Runs the ServerApp, with `start` in place of `Strategy.start`."""
+        server_app = self._load("serverapp")
+        if getattr(server_app, "_main", True) is None:
+            raise refused(
+                "the ServerApp has no `@app.main()` function, and `server_fn` is not supported",
+                hint="migrate the app to Flower's Message API and the strategies in flwr.serverapp.strategy",
+            )
+        Strategy.start = start  # type: ignore[method-assign]
+        server_app(grid, Context(1, 0, {}, RecordDict(), dict(self._run_config)))
+
+    def call_client(self, message: Message, state: RecordDict) -> tuple[Message, RecordDict | None]:
+        """Passes a message to the ClientApp.
+
+        Returns:
+            The reply and the client's new state. If the ClientApp raises, an error reply and None.
+        """
+        node = message.metadata.dst_node_id
+        node_config: dict[str, Any] = {"partition-id": client_of(node), "num-partitions": self.clients}
+        context = Context(1, node, node_config, state, dict(self._run_config))
+        try:
+            reply = self._client_app(message, context)
+            if not isinstance(reply, Message):
+                raise TypeError(f"the ClientApp returned {type(reply).__name__} instead of a Message")
+        except Exception as error:
+            traceback.print_exc()
+            failure = Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, f"{type(error).__name__}: {error}")
+            _report_failure(message, failure)
+            return Message(failure, reply_to=message), None
+        if reply.has_error():
+            _report_failure(message, reply.error)
+        return reply, context.state
+
+    def _load(self, component: str) -> Any:
+        module, _, attributes = self._references[component].partition(":")
+        return functools.reduce(getattr, attributes.split("."), importlib.import_module(module))
+
+
+def _report_failure(message: Message, error: Error) -> None:
+    client, action = client_of(message.metadata.dst_node_id), message.metadata.message_type
+    warn(
+        f"client {client} failed to {action}, and drops out of the round: {error.reason}",
+        hint="if it raised an exception, the traceback is in its worker's output",
+    )
+
+
+def _run_config(defaults: dict[str, Any], overrides: str) -> dict[str, Any]:
+    hint = "pass a TOML file, or settings such as --run-config 'lr=0.1 name=\"first try\"'"
+    try:
+        changes = parse_config_args([overrides])
+    except Exception as error:
+        # The type depends on Flower's version and on whether the settings are in a file.
+        raise refused(f"invalid --run-config `{overrides}`: {error.__cause__ or error}", hint=hint) from error
+    if overrides.strip() and not changes and not overrides.endswith(".toml"):
+        raise refused(f"--run-config `{overrides}` contains no setting", hint=hint)
+    config = dict(flatten_dict(defaults))
+    for key in changes:
+        if key not in config:
+            raise refused(
+                f"--run-config sets `{key}`, which is not in the app's [tool.flwr.app.config]",
+                hint=f"the app's settings are: {', '.join(config) or 'none'}",
+            )
+    return config | changes
+
+
+def _set_task_identity() -> None:
+    """Recent Flower releases cannot create a Message without this identity, and older ones lack it."""
+    with contextlib.suppress(ImportError):
+        identity = importlib.import_module("flwr.supercore.task_identity").TaskIdentity
+        identity.task_id = identity.run_id = identity.node_id = 1

@@ -1,0 +1,179 @@
+"""The files through which the ServerApp and the workers communicate, in `flower/` of the run directory.
+
+    declaration                   the model and the options to join with
+    rounds/R/PHASE.instructions   the strategy's messages in round R
+    rounds/R/PHASE/CLIENT         a client's reply, without the trained arrays
+    models/R                      the global model after round R
+    records/R                     the replies and metrics that the ServerApp has seen in round R
+    states/CLIENT/POSITION        `context.state` after each message that changed it
+    last-round                    the round with which training has ended
+    first-round                   the earliest round whose files have not been pruned
+
+Every file is replaced atomically and has one writer at a time. Rounds count from 1, and round 0 is the
+evaluation of the initial model.
+"""
+
+import contextlib
+import os
+import shutil
+import time
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any, Literal, TypeVar
+
+import numpy as np
+
+from .. import _tree
+from .._errors import refused
+from .._files import write_atomically
+from .._layout import Flat
+
+Phase = Literal["train", "evaluate"]
+T = TypeVar("T")
+
+_POLL_SECONDS_MIN, _POLL_SECONDS_MAX = 0.001, 0.02
+
+
+def wait_for(poll: Callable[[], T | None]) -> T:
+    """Calls `poll` until it returns something other than None or False, and returns that."""
+    delay = _POLL_SECONDS_MIN
+    while (result := poll()) is None or result is False:
+        time.sleep(delay)
+        delay = min(delay * 1.25, _POLL_SECONDS_MAX)
+    return result
+
+
+class Journal:
+    """One run's journal. Methods that read return None if the file does not exist yet."""
+
+    def __init__(self, run_directory: Path) -> None:
+        self.directory = run_directory / "flower"
+
+    def declaration(self) -> Any:
+        return self._read("declaration")
+
+    def declare(self, declaration: dict[str, Any]) -> None:
+        """Begins a launch of the ServerApp, which has yet to find out where training ends."""
+        (self.directory / "last-round").unlink(missing_ok=True)
+        self._write("declaration", declaration)
+
+    def instructions(self, round_: int, phase: Phase) -> Any:
+        return self._read(f"rounds/{round_}/{phase}.instructions")
+
+    def publish_instructions(self, round_: int, phase: Phase, instructions: dict[str, Any]) -> bool:
+        """Writes the instructions, unless the round already has some. Returns False if those differ."""
+        if (earlier := self.instructions(round_, phase)) is not None:
+            return _tree.dumps(earlier) == _tree.dumps(instructions)
+        if round_ >= self.first_round():
+            self._write(f"rounds/{round_}/{phase}.instructions", instructions)
+        return True
+
+    def replied(self, round_: int, phase: Phase) -> list[int]:
+        """Returns the clients that have replied, in order."""
+        return self._numbers(f"rounds/{round_}/{phase}")
+
+    def has_replied(self, round_: int, phase: Phase, client: int) -> bool:
+        return (self.directory / f"rounds/{round_}/{phase}/{client}").exists()
+
+    def replies(self, round_: int, phase: Phase) -> dict[int, Any]:
+        replies = {c: self._read(f"rounds/{round_}/{phase}/{c}") for c in self.replied(round_, phase)}
+        return {client: reply for client, reply in replies.items() if reply is not None}
+
+    def write_reply(self, round_: int, phase: Phase, client: int, reply: dict[str, Any]) -> None:
+        self._write(f"rounds/{round_}/{phase}/{client}", reply)
+
+    def model_rounds(self) -> list[int]:
+        """Returns the rounds whose models are available, in order."""
+        return self._numbers("models")
+
+    def model(self, round_: int) -> Flat | None:
+        try:
+            return np.fromfile(self.directory / f"models/{round_}", np.float32)
+        except FileNotFoundError:
+            return None
+
+    def write_model(self, round_: int, values: Flat) -> None:
+        self._write_bytes(f"models/{round_}", values.data.cast("B"))
+
+    def record(self, round_: int) -> Any:
+        return self._read(f"records/{round_}")
+
+    def has_record(self, round_: int) -> bool:
+        return (self.directory / f"records/{round_}").exists()
+
+    def write_record(self, round_: int, record: dict[str, Any]) -> None:
+        """Completes a round. A restarted ServerApp needs only the model of the latest complete round."""
+        self._write(f"records/{round_}", record)
+        self._remove(f"models/{earlier}" for earlier in self.model_rounds() if earlier < round_)
+
+    def last_round(self) -> int | None:
+        round_: int | None = self._read("last-round")
+        return round_
+
+    def write_last_round(self, round_: int) -> None:
+        self._write("last-round", round_)
+
+    def first_round(self) -> int:
+        return self._read("first-round") or 0
+
+    def rewind_state(self, client: int, round_: int, phase: Phase) -> Any:
+        """Returns a client's state before this message, and undoes what an earlier attempt has done since."""
+        position, state = _position(round_, phase), {}
+        for saved in reversed(self._numbers(f"states/{client}")):
+            if saved < position:
+                state = self._read(f"states/{client}/{saved}")
+                break
+            if saved == _position(saved // 2, "evaluate"):
+                # Without its reply, the evaluation is repeated when the run reaches that round again.
+                self._remove([f"rounds/{saved // 2}/evaluate/{client}"])
+            self._remove([f"states/{client}/{saved}"])
+        return state
+
+    def write_state(self, client: int, round_: int, phase: Phase, state: dict[str, Any]) -> None:
+        self._write(f"states/{client}/{_position(round_, phase)}", state)
+
+    def prune(self, checkpoint_round: int) -> None:
+        """Deletes what is only needed to repeat the rounds before the oldest checkpoint."""
+        if checkpoint_round <= self.first_round():
+            return
+        self._write("first-round", checkpoint_round)
+        for round_ in self._numbers("rounds"):
+            if round_ < checkpoint_round:
+                shutil.rmtree(self.directory / f"rounds/{round_}", ignore_errors=True)
+        limit = _position(checkpoint_round, "train")
+        for client in self._numbers("states"):
+            earlier = [saved for saved in self._numbers(f"states/{client}") if saved <= limit]
+            self._remove(f"states/{client}/{saved}" for saved in earlier[:-1])
+
+    def _numbers(self, directory: str) -> list[int]:
+        with contextlib.suppress(FileNotFoundError):
+            return sorted(int(name) for name in os.listdir(self.directory / directory) if name.isdecimal())
+        return []
+
+    def _read(self, name: str) -> Any:
+        path = self.directory / name
+        try:
+            return _tree.loads(path.read_bytes())
+        except FileNotFoundError:
+            return None
+        except ValueError as error:
+            raise refused(
+                f"cannot read {path}: {error}", hint="start a new run with `--init-from`"
+            ) from error
+
+    def _write(self, name: str, tree: Any) -> None:
+        self._write_bytes(name, _tree.dumps(tree))
+
+    def _write_bytes(self, name: str, data: bytes | memoryview) -> None:
+        path = self.directory / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        write_atomically(path, data)
+
+    def _remove(self, names: Iterable[str]) -> None:
+        for name in names:
+            (self.directory / name).unlink(missing_ok=True)
+
+
+def _position(round_: int, phase: Phase) -> int:
+    """Orders the messages that one client receives."""
+    return 2 * round_ + (phase == "evaluate")

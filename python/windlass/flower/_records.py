@@ -1,0 +1,87 @@
+"""Converts Flower's records and messages to plain containers, which `_tree` can serialize."""
+
+from typing import Any
+
+from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRecord, RecordDict
+
+from ._app import node_of
+
+Encoded = dict[str, Any]
+
+
+def encode(records: RecordDict, model: ArrayRecord | None = None) -> Encoded:
+    """Returns the contents of the records. An ArrayRecord that equals `model` is only referred to."""
+    encoded: Encoded = {}
+    for name, record in records.items():
+        if not isinstance(record, ArrayRecord):
+            encoded[name] = ["metrics" if isinstance(record, MetricRecord) else "config", dict(record)]
+        elif model is not None and _fields(record) == _fields(model):
+            encoded[name] = ["model"]
+        else:
+            encoded[name] = ["arrays", _fields(record)]
+    return encoded
+
+
+def decode(encoded: Encoded, model: ArrayRecord | None = None) -> RecordDict:
+    """Returns records that share no mutable object with `encoded` or `model`."""
+    records = RecordDict()
+    for name, entry in encoded.items():
+        match entry:
+            case ["model"] if model is not None:
+                records[name] = _array_record(_fields(model))
+            case ["arrays", fields]:
+                records[name] = _array_record(fields)
+            case [kind, values]:
+                copied = {key: list(v) if isinstance(v, list) else v for key, v in values.items()}
+                records[name] = MetricRecord(copied) if kind == "metrics" else ConfigRecord(copied)
+    return records
+
+
+def copy_arrays(record: ArrayRecord) -> ArrayRecord:
+    """Returns a copy, which shares only the immutable bytes of the arrays."""
+    return _array_record(_fields(record))
+
+
+def sends_model(instruction: Encoded) -> bool:
+    """Whether an encoded instruction contains the global model, unchanged."""
+    return ["model"] in instruction["content"].values()
+
+
+def encode_instruction(message: Message, model: ArrayRecord) -> Encoded:
+    """Returns a strategy's message without its recipient."""
+    metadata = message.metadata
+    content = encode(message.content, model)
+    return {"type": metadata.message_type, "group": metadata.group_id, "content": content}
+
+
+def decode_instruction(encoded: Encoded, client: int, model: ArrayRecord) -> Message:
+    """Returns a strategy's message, addressed to this client."""
+    content = decode(encoded["content"], model)
+    return Message(content, node_of(client), encoded["type"], group_id=encoded["group"])
+
+
+def encode_reply(reply: Message, keeps_arrays: bool) -> Encoded:
+    """Returns a client's reply. Without `keeps_arrays`, its ArrayRecords are emptied."""
+    encoded: Encoded = {"type": reply.metadata.message_type}
+    if reply.has_error():
+        return encoded | {"error": [reply.error.code, reply.error.reason]}
+    content = encode(reply.content)
+    if not keeps_arrays:
+        content |= {name: ["arrays", []] for name in reply.content.array_records}
+    return encoded | {"content": content}
+
+
+def decode_reply(encoded: Encoded, client: int) -> Message:
+    """Returns the reply of this client."""
+    request = Message(RecordDict(), node_of(client), encoded["type"])
+    if "error" in encoded:
+        return Message(Error(*encoded["error"]), reply_to=request)
+    return Message(decode(encoded["content"]), reply_to=request)
+
+
+def _fields(record: ArrayRecord) -> list[Any]:
+    return [(name, a.dtype, tuple(a.shape), a.stype, a.data) for name, a in record.items()]
+
+
+def _array_record(fields: list[Any]) -> ArrayRecord:
+    return ArrayRecord({name: Array(*array) for name, *array in fields})

@@ -1,0 +1,98 @@
+"""Translates a Flower strategy into settings of the servers."""
+
+import contextlib
+import math
+import random
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from flwr.serverapp.strategy import FedAdagrad, FedAdam, FedAvg, FedAvgM, FedYogi
+
+from .._errors import refused, warn
+
+
+class ServerOptimizer(NamedTuple):
+    """The optimizer that replaces a strategy's `aggregate_train`, in one round."""
+
+    spec: str
+    lr: float
+
+
+def check_supported(strategy: Any) -> FedAvg:
+    """Returns the strategy if the servers can aggregate as it does."""
+    name = type(strategy).__name__
+    if not isinstance(strategy, FedAvg) or _aggregation(strategy) is None:
+        raise refused(
+            f"the Flower strategy {name} is not supported, because it has a custom `aggregate_train`",
+            hint="use FedAvg, FedProx, FedAvgM, FedAdam, FedYogi, FedAdagrad, or a subclass that inherits "
+            "their `aggregate_train`; `evaluate_fn` also receives the model after every round",
+        )
+    for attribute in ("momentum_vector", "m_t", "v_t"):
+        if _aggregation(strategy) is not FedAvg and getattr(strategy, attribute, None):
+            raise refused(
+                f"{name} starts with optimizer state in `{attribute}`, which the servers cannot load",
+                hint="start with a new strategy, and use `--resume` to continue a run",
+            )
+    return strategy
+
+
+def server_optimizer(strategy: Any, round_: int) -> ServerOptimizer | None:
+    """Returns the optimizer for a round, or None if the strategy only averages."""
+    aggregation = _aggregation(strategy)
+    if aggregation is FedAvgM and strategy.server_opt:
+        momentum = max(float(strategy.server_momentum), 0.0)
+        return ServerOptimizer(f"momentum:mu={momentum}", float(strategy.server_learning_rate))
+    if aggregation not in (FedAdagrad, FedAdam, FedYogi):
+        return None
+    beta1, beta2, tau, eta = map(float, (strategy.beta_1, strategy.beta_2, strategy.tau, strategy.eta))
+    # Flower starts the second moment at 0, and the servers' default is the paper's tau^2.
+    settings = f"beta1={beta1},tau={tau},v0=0"
+    if aggregation is FedAdagrad:
+        return ServerOptimizer(f"fedadagrad:{settings}", eta)
+    if aggregation is FedYogi:
+        return ServerOptimizer(f"fedyogi:{settings},beta2={beta2}", eta)
+    # Flower's bias correction counts from 2 in the first round.
+    correction = math.sqrt(1 - beta2 ** (round_ + 1)) / (1 - beta1 ** (round_ + 1))
+    return ServerOptimizer(f"fedadam:{settings},beta2={beta2}", eta * correction)
+
+
+def uniform_cohort(strategy: FedAvg, clients: int) -> int | None:
+    """Returns the number of clients per round, or None if a subclass may select them in another way."""
+    if not type(strategy).__module__.startswith("flwr.") or "configure_train" in vars(strategy):
+        return None
+    return min(max(int(clients * strategy.fraction_train), strategy.min_train_nodes, 1), clients)
+
+
+def limit_minimum_nodes(strategy: Any, clients: int) -> None:
+    """Lowers the strategy's minimum numbers of nodes, since it would wait forever for more clients."""
+    for name in ("min_train_nodes", "min_evaluate_nodes", "min_available_nodes"):
+        if (minimum := getattr(strategy, name, 0)) > clients:
+            warn(
+                f"the strategy's `{name}` is lowered from {minimum} to the number of clients, {clients}",
+                hint=f"pass `--clients {minimum}` to simulate more clients",
+            )
+            setattr(strategy, name, clients)
+
+
+@contextlib.contextmanager
+def seeded_sampling(seed: str) -> Iterator[None]:
+    """Makes Flower's client sampling repeatable, and leaves the app's own random numbers unaffected."""
+    state = random.getstate()
+    random.seed(seed)
+    try:
+        yield
+    finally:
+        random.setstate(state)
+
+
+def _aggregation(strategy: Any) -> type | None:
+    """Returns the supported class whose `aggregate_train` the strategy uses, if any."""
+    if "aggregate_train" in vars(strategy):
+        return None
+    owners = [kind for kind in type(strategy).__mro__ if "aggregate_train" in vars(kind)]
+    owners = owners[: owners.index(FedAvg) + 1] if FedAvg in owners else []
+    # The optimizers call `super().aggregate_train`, so no other class may come between them and FedAvg.
+    is_supported = (
+        owners == [FedAvg] or len(owners) == 2 and owners[0] in (FedAvgM, FedAdagrad, FedAdam, FedYogi)
+    )
+    return owners[0] if is_supported else None
