@@ -76,11 +76,21 @@ class Journal:
         return (self.directory / f"rounds/{round_}/{phase}/{client}").exists()
 
     def replies(self, round_: int, phase: Phase) -> dict[int, Any]:
-        replies = {c: self._read(f"rounds/{round_}/{phase}/{c}") for c in self.replied(round_, phase)}
-        return {client: reply for client, reply in replies.items() if reply is not None}
+        replies = {}
+        for client in self.replied(round_, phase):
+            path = self.directory / f"rounds/{round_}/{phase}/{client}"
+            try:
+                replies[client] = _tree.loads(path.read_bytes())
+            except FileNotFoundError:
+                pass
+            except ValueError:
+                # The node lost power before the reply reached the disk. Without it, an evaluation runs again.
+                path.unlink(missing_ok=True)
+        return replies
 
     def write_reply(self, round_: int, phase: Phase, client: int, reply: dict[str, Any]) -> None:
-        self._write(f"rounds/{round_}/{phase}/{client}", reply)
+        # Syncing takes about 3 ms per reply, and the round's record makes all of them durable at once.
+        self._write_bytes(f"rounds/{round_}/{phase}/{client}", _tree.dumps(reply), is_durable=False)
 
     def model_rounds(self) -> list[int]:
         """Returns the rounds whose models are available, in order."""
@@ -164,10 +174,10 @@ class Journal:
     def _write(self, name: str, tree: Any) -> None:
         self._write_bytes(name, _tree.dumps(tree))
 
-    def _write_bytes(self, name: str, data: bytes | memoryview) -> None:
+    def _write_bytes(self, name: str, data: bytes | memoryview, is_durable: bool = True) -> None:
         path = self.directory / name
         path.parent.mkdir(parents=True, exist_ok=True)
-        write_atomically(path, data)
+        write_atomically(path, data, is_durable=is_durable)
 
     def _remove(self, names: Iterable[str]) -> None:
         for name in names:
