@@ -4,7 +4,7 @@ Run it as a single process, on two workers, or once per mode to compare the mode
 
     python examples/pytorch/train.py
     windlass train --workers 2 -- python examples/pytorch/train.py
-    windlass compare --modes sync,async --workers 2 --target 0.95 -- python examples/pytorch/train.py
+    windlass compare --modes sync,async,fedavg --workers 2 --target 0.95 -- python examples/pytorch/train.py
 """
 
 import argparse
@@ -46,11 +46,12 @@ def evaluate(model: nn.Module) -> dict[str, float]:
     }
 
 
-# After join(), the loader yields this worker's partition of the data, and optimizer.step() synchronizes
-# with the parameter servers. A separate process calls evaluate() during training.
+# After join(), the loader yields this worker's batches, and the loop trains together with the other workers.
+# A separate process calls evaluate() during training.
 loader = windlass.torch.join(model, optimizer, loader, evaluate=evaluate)
 
-for _ in range(args.epochs):
+# Unlike range(), this continues from the checkpoint after a restart.
+for _ in windlass.epochs(args.epochs):
     for x, y in loader:
         optimizer.zero_grad()
         loss = nn.functional.cross_entropy(model(x), y)

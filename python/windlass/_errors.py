@@ -1,8 +1,13 @@
 """Formats errors and warnings: the problem first, then the remedy on a `hint:` line."""
 
 import sys
+from collections.abc import Callable
 
 from ._windlass import Refused
+
+# Sends a warning to the launcher, which shows it once for all workers. None until the script has connected.
+forward_warning: Callable[[str], None] | None = None
+_shown: set[str] = set()
 
 
 def with_hint(problem: str, *, hint: str) -> str:
@@ -16,5 +21,23 @@ def refused(problem: str, *, hint: str) -> Refused:
 
 
 def warn(problem: str, *, hint: str) -> None:
-    """Prints a warning to standard error."""
-    print(f"warning: {with_hint(problem, hint=hint)}", file=sys.stderr)
+    """Shows a warning, unless the same one has already been shown."""
+    text = with_hint(problem, hint=hint)
+    if not _is_new(text):
+        return
+    if forward_warning is None:
+        print(f"warning: {text}", file=sys.stderr)
+    else:
+        forward_warning(text)
+
+
+def note(text: str) -> None:
+    """Prints a note to standard error, unless the same one has already been printed."""
+    if _is_new(text):
+        print(f"note: {text}", file=sys.stderr)
+
+
+def _is_new(text: str) -> bool:
+    is_new = text not in _shown
+    _shown.add(text)
+    return is_new

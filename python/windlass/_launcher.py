@@ -1,10 +1,13 @@
 """The connection to the launcher (`windlass train` or `windlass join`) that started this script."""
 
+import contextlib
 import json
 import math
 import os
+import signal
 import socket
 import sys
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
@@ -12,10 +15,12 @@ from typing import Any, NamedTuple, NoReturn
 import numpy as np
 from numpy.typing import NDArray
 
-from . import _exit, _watchdog
+from . import _errors, _exit, _watchdog
 from ._errors import refused, with_hint
 from ._sources import record_user_modules
 from ._windlass import Client, Refused, WindlassError
+
+FEDERATED_MODES = ("fedavg", "fedbuff", "fedasync")
 
 # The environment variable that holds the path of the launcher's socket.
 _SOCKET_VARIABLE = "WINDLASS"
@@ -36,7 +41,9 @@ class Launcher:
                 hint=f"restart the launcher, or unset {_SOCKET_VARIABLE} to run as a single process",
             )
             raise WindlassError(message) from error
-        self._stream = self._socket.makefile("rwb")
+        self._stream = self._socket.makefile("rb")
+        self._writing = threading.RLock()
+        self._process = os.getpid()
         hello = self._read()
         self._start_watchdog()
         self.rank: int = hello["rank"]
@@ -52,7 +59,31 @@ class Launcher:
         self.directory = Path(hello["directory"])
         # In fedbuff and fedasync, `windlass compare` limits the updates of all clients to those of fedavg.
         self.client_updates: int | None = hello["client_updates"]
+        # A run that began before plan format 4 keeps its variables, its strategy and its data order.
+        self.is_released_format: bool = hello["format"] < 4
+        # The strategy of a run that resumes.
+        self.share: str | None = hello["share"]
+        # The setting that rules out averaging gradients, if there is one.
+        self.averaging_obstacle: str | None = hello["averaging_obstacle"]
+        self.partition: str = hello["partition"]
+        # The number of data partitions. It exceeds `size` if more workers may join.
+        self.clients: int = hello["clients"]
+        self.is_elastic: bool = hello["is_elastic"]
+        self.is_compressed: bool = hello["is_compressed"]
+        self.keeps_checkpoints: bool = hello["keeps_checkpoints"]
+        # Whether every push waits for one from each other worker.
+        self.is_lockstep: bool = hello["is_lockstep"]
+        # The model of --init-from, or the result of a finished run that this launch extends.
+        self.init_from: str | None = hello["init_from"]
+        self.extends: bool = hello["extends"]
+        # Whether this script has found that it cannot skip completed work.
+        self.starts_over: bool = hello["starts_over"]
         self._has_joined = False
+
+    @property
+    def is_federated(self) -> bool:
+        """Whether each worker trains as a federated client."""
+        return self.mode in FEDERATED_MODES
 
     @property
     def takes_local_steps(self) -> bool:
@@ -78,11 +109,29 @@ class Launcher:
         message: dict[str, Any] = json.loads(line)
         return message
 
-    def _write(self, message: Any, values: NDArray[np.float32] | None = None) -> None:
-        self._stream.write(json.dumps(message).encode() + b"\n")
-        if values is not None:
-            self._stream.write(values.astype("<f4", copy=False).tobytes())
-        self._stream.flush()
+    def _write(self, message: Any, *payload: Any) -> None:
+        with self._writing:
+            for part in json.dumps(message).encode() + b"\n", *payload:
+                self._socket.sendall(part)
+
+    def warn(self, text: str) -> None:
+        """Has the launcher show a warning."""
+        if os.getpid() == self._process:
+            with contextlib.suppress(OSError):
+                return self._write({"warning": text})
+        print(f"warning: {text}", file=sys.stderr)
+
+    def restart(self, start_over: bool = False) -> NoReturn:
+        """Has the launcher start this script again. With `start_over`, it will then skip no work."""
+        # The lock is never released, so that another thread cannot interfere.
+        self._writing.acquire()
+        with contextlib.suppress(OSError, ValueError, WindlassError):
+            self._write({"restart": {"start_over": start_over}})
+            self._read()
+            sys.stdout.flush()
+            sys.stderr.flush()
+        os.killpg(os.getpgrp(), signal.SIGKILL)
+        raise AssertionError("SIGKILL cannot be survived")
 
     def serve_evaluations(
         self,
@@ -104,17 +153,19 @@ class Launcher:
         variables: Sequence[tuple[str, tuple[int, ...]]],
         values: NDArray[np.float32],
         untrained: str = "",
+        state: bytes = b"",
         **options: Any,
     ) -> Client:
         """Describes the model to the launcher, waits for the servers to start, and connects to them."""
         if self._has_joined:
             raise refused(
-                "a script can join a run only once",
-                hint="keep using the first join, or start a new run with `windlass train --init-from RUN`",
+                "a script that calls train_clients() can join a run only once",
+                hint="start a new run with `windlass train --init-from RUN`",
             )
         self._has_joined = True
         record_user_modules()
-        self._write({"variables": variables, "untrained": untrained, **options}, values)
+        model = {"variables": variables, "untrained": untrained, "state_bytes": len(state)}
+        self._write(model | options, values, state)
         reply = self._read()
         if "refused" in reply:
             raise Refused(reply["refused"])
@@ -138,10 +189,10 @@ class WorkerInfo(NamedTuple):
     rank: int
     size: int
     seed: int
+    partition: str
+    clients: int
 
 
-# The number of examples in one epoch, once `windlass.shard` has seen the dataset.
-epoch_examples = 0
 _connection: Launcher | None = None
 _leader_info: WorkerInfo | None = None
 
@@ -154,7 +205,15 @@ def launcher() -> Launcher | None:
         return None
     if _connection is None:
         _connection = Launcher(path)
+        if not _connection.is_evaluator:
+            _errors.forward_warning = _connection.warn
     return _connection
+
+
+def launcher_if_training() -> Launcher | None:
+    """Like `launcher`, but also None in the evaluator process and in a worker's other processes."""
+    connection = None if _leader_info is not None else launcher()
+    return None if connection is None or connection.is_evaluator else connection
 
 
 def follow(leader: WorkerInfo) -> None:
@@ -169,8 +228,10 @@ def worker_info() -> WorkerInfo:
         return _leader_info
     connection = launcher()
     if connection is None:
-        return WorkerInfo(rank=0, size=1, seed=1)
-    return WorkerInfo(connection.rank, connection.size, connection.seed)
+        return WorkerInfo(rank=0, size=1, seed=1, partition="iid", clients=1)
+    return WorkerInfo(
+        connection.rank, connection.size, connection.seed, connection.partition, connection.clients
+    )
 
 
 def rank() -> int:

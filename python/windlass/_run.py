@@ -1,58 +1,56 @@
-"""Synchronizes a worker's parameters with the servers, independently of any framework."""
+"""Trains plain arrays, independently of any framework."""
 
-import atexit
-import contextlib
-import math
-import sys
-import threading
-import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from . import _exit
+from . import _partition, _session
+from ._connection import ServerOptimizer
 from ._errors import refused, with_hint
 from ._launcher import launcher
-from ._windlass import Client, WindlassError
-
-FEDERATED_MODES = ("fedavg", "fedbuff", "fedasync")
-
-Arrays = list[NDArray[Any]]
+from ._layout import Arrays, Flat, flatten
+from ._replica import Kind, Named, Replica
+from ._strategies import Gradients, Strategy, choose
 
 
-class FlatLayout:
-    """Converts between a list of arrays and one flat float32 buffer."""
+class _ArrayReplica(Replica):
+    """The arrays that the script has passed last. They are replaced, and never written to."""
 
-    def __init__(self, arrays: Iterable[ArrayLike]) -> None:
-        self._templates = [np.asarray(array) for array in arrays]
-        self._ends = np.cumsum([array.size for array in self._templates]).tolist()
-        self.size: int = self._ends[-1] if self._ends else 0
+    is_copy = True
 
-    def pack(self, arrays: Iterable[ArrayLike], into: NDArray[np.float32]) -> None:
-        """Copies the arrays into a flat buffer."""
-        start = 0
-        for array, end in zip(arrays, self._ends, strict=True):
-            into[start:end] = np.asarray(array).reshape(-1)
-            start = end
+    def __init__(self, named: Mapping[str, ArrayLike], trains_integers: bool) -> None:
+        self.arrays: Named = {name: np.asarray(array) for name, array in named.items()}
+        self._types = {name: (array.shape, array.dtype) for name, array in self.arrays.items()}
+        self._trains_integers = trains_integers
+        self.rounds_parameters = any(dtype == np.float16 for _, dtype in self._types.values())
 
-    def unpack(self, flat: NDArray[np.float32]) -> Arrays:
-        """Returns copies of the arrays in a flat buffer, with their original shapes and dtypes."""
-        starts = [0, *self._ends[:-1]]
-        parts = zip(self._templates, starts, self._ends, strict=True)
-        return [flat[start:end].reshape(like.shape).astype(like.dtype) for like, start, end in parts]
+    def kinds(self) -> dict[str, Kind]:
+        return {
+            name: Kind.PARAMETER if dtype.kind in "fcV" or self._trains_integers else Kind.EXACT
+            for name, (_, dtype) in self._types.items()
+        }
 
+    def read(self, names: Collection[str]) -> Named:
+        arrays = {name: self.arrays[name] for name in names}
+        return {name: a.astype(np.float32) if a.dtype.kind == "V" else a for name, a in arrays.items()}
 
-# When a background sync completes, the worker continues from a weighted mean of its local parameters and the
-# servers' reply. This is the weight of the local parameters.
-_LOCAL_WEIGHT = np.float32(0.5)
-_EXAMPLES_PER_PUSH_MAX = 1 << 24
+    def write(self, arrays: Mapping[str, NDArray[Any]]) -> None:
+        self.arrays |= {name: np.array(array, self._types[name][1]) for name, array in arrays.items()}
 
-
-def _alias(name: str) -> property:
-    """Returns a property that reads and writes another attribute."""
-    return property(lambda self: getattr(self, name), lambda self, value: setattr(self, name, value))
+    def by_name(self, arrays: Sequence[ArrayLike]) -> Named:
+        """Names the arrays of a call, after checking their number and their shapes."""
+        hint = "pass the arrays in the order and with the shapes that join() got"
+        if len(arrays) != len(self._types):
+            raise refused(f"got {len(arrays)} arrays, but the run has {len(self._types)}", hint=hint)
+        named = {}
+        for (name, (shape, _)), array in zip(self._types.items(), map(np.asarray, arrays), strict=True):
+            # A vector may also be a single row or column.
+            if array.squeeze().shape != tuple(size for size in shape if size != 1):
+                raise refused(f"{name} has the shape {list(array.shape)} instead of {list(shape)}", hint=hint)
+            named[name] = array.reshape(shape)
+        return named
 
 
 class Run:
@@ -80,72 +78,64 @@ class Run:
         examples: int = 0,
         optimizer: str | None = None,
         evaluate: Callable[[Arrays], Any] | None = None,
-        **options: Any,
     ) -> None:
         if not named:
             raise refused("there are no parameters to train", hint="pass at least one array to join()")
-        self._layout = FlatLayout(named.values())
-        self._client: Client | None = None
-        self._arrays = list(named.values())
-        # Returns the script's current arrays, in case it exits without calling `finish`.
-        self.current: Callable[[], Sequence[ArrayLike]] = lambda: self._arrays
+        link = launcher()
+        self._replica = replica = _ArrayReplica(named, link is not None and link.is_released_format)
+        self._strategy: Strategy | None = None
         # True while the script still holds initial arrays that differ from the run's. A step taken from those
         # is discarded.
         self.needs_initial_sync = False
-        self.is_over = False
-        self.step = 0
-        # Local progress since the last push.
-        self._local_steps, self._local_examples, self._last_sync = 0, 0, time.monotonic()
-        self._background_push: threading.Thread | None = None
-        # Metrics that are held back while a push overlaps with a backward pass. None at all other times.
-        self._deferred_metrics: dict[str, float] | None = None
-        connection = launcher()
-        if connection is None:
+        if link is None:
             if optimizer is not None:
                 raise refused(
                     "optimizer= requires parameter servers, but the script is running without the launcher",
                     hint="start it with `windlass train`, or update the arrays locally and call share()",
                 )
             return
-        if connection.mode in FEDERATED_MODES:
+        if _session.current() is not None:
             raise refused(
-                f"`--mode {connection.mode}` is federated, but the script does not define clients",
-                hint="call windlass.train_clients(), or use a data-parallel mode such as `--mode sync`",
+                "a script can join a run only once, until it has finished that training",
+                hint="keep using the first join, or call finish() before you train again",
             )
-        self._sync_every = connection.sync_every_steps, connection.sync_every_seconds
-        self._takes_local_steps = connection.takes_local_steps
-        self._syncs_in_background = self._takes_local_steps and connection.syncs_in_background
-        if self._takes_local_steps and optimizer is not None:
+        if optimizer is not None and (link.takes_local_steps or link.is_federated):
             raise refused(
-                "optimizer= cannot be used with `--sync-every`, because workers send updates, not gradients",
+                "optimizer= cannot be used with `--sync-every` or in federated modes, where workers send "
+                "updates",
                 hint="remove optimizer= and call share(); choose the outer optimizer with `--optimizer`",
             )
-        # The parameters most recently received from the servers.
-        self.values = np.empty(self._layout.size, np.float32)
-        self._delta = np.empty_like(self.values)
-        self._layout.pack(self._arrays, self.values)
-        # The parameters that the next update is measured from.
-        self.base = self.values
-        variables = [(name, np.shape(array)) for name, array in named.items()]
-        if connection.is_evaluator:
-            if evaluate is None:
-                raise refused(
-                    "only some processes passed evaluate= to join()", hint="pass it on every rank or on none"
-                )
-            connection.serve_evaluations(
-                variables, self.values, lambda flat: evaluate(self._layout.unpack(flat))
-            )
-        options |= {"examples": examples, "optimizer": optimizer, "evaluates": evaluate is not None}
-        self._client = connection.join(variables, self.values, **options)
-        _active_runs.append(self)
-        self._delta[:] = self.values
-        self._record_step(self._client.pull(self.values))
-        self.needs_initial_sync = not np.array_equal(self._delta, self.values)
+        share = "updates" if optimizer is None else "gradients"
+        total, own = _partition.training_shard()
+        initial = dict(replica.arrays)
+        self._strategy = _session.begin(
+            replica,
+            choose(link, share, average_obstacle=None, gradients_obstacle=None),
+            examples=examples or total,
+            own_examples=own if examples in (0, total) else -(-examples // link.size),
+            evaluate=None if evaluate is None else lambda: evaluate(list(replica.arrays.values())),
+            optimizer=None if optimizer is None else ServerOptimizer(optimizer, {}),
+        )
+        self._strategy.prepare()
+        self.needs_initial_sync = any(
+            not np.array_equal(flatten(initial[name]), flatten(replica.arrays[name]))
+            for name in self._strategy.variables.names
+        )
 
     @property
     def is_alone(self) -> bool:
         """Whether the script is running as a single process, without the launcher."""
-        return self._client is None
+        return self._strategy is None
+
+    @property
+    def step(self) -> int:
+        """The run's step as of the last synchronization."""
+        return int(getattr(self._strategy, "step", 0))
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the training has finished, or the run has reached its target."""
+        return self._strategy is not None and (self._strategy.is_over or self._strategy.is_finished)
 
     def arrays(self) -> Arrays:
         """Returns the run's parameters as of the last synchronization.
@@ -159,10 +149,9 @@ class Run:
         Example:
             w, b = run.arrays()
         """
-        if self.is_alone:
-            return [np.asarray(array) for array in self._arrays]
         self.needs_initial_sync = False
-        return self._layout.unpack(self.values)
+        arrays = self._replica.arrays.values()
+        return list(arrays) if self.is_alone else [array.copy() for array in arrays]
 
     def share(self, arrays: Sequence[ArrayLike], examples: int, loss: float | None = None) -> Arrays:
         """Sends this worker's update, and returns parameters that include the other workers' updates.
@@ -184,75 +173,16 @@ class Run:
         Example:
             w, b = run.share([w - 0.1 * grad_w, b - 0.1 * grad_b], examples=64)
         """
-        self._arrays = list(arrays)
-        if self._client is None or not self.is_due(examples):
-            return [np.asarray(array) for array in arrays]
-        return self.share_now(arrays, loss)
-
-    def share_now(self, arrays: Sequence[ArrayLike], loss: float | None = None) -> Arrays:
-        """Internal: the rest of `share`, for use after `is_due` has returned True."""
-        if self.needs_initial_sync:
-            return self.arrays()
-        local = np.empty_like(self.values) if self._syncs_in_background else self._delta
-        self._layout.pack(arrays, local)
-        self.share_flat(local, loss)
-        synced = self._layout.unpack(local)
-        self._arrays = list(synced)
-        return synced
-
-    def is_due(self, examples: int) -> bool:
-        """Internal: counts one local step, and returns whether it is time to synchronize."""
-        assert self._client is not None
-        if self.needs_initial_sync:
-            return True
-        self._local_steps += 1
-        self._local_examples += max(examples, 1)
-        if not self._takes_local_steps:
-            return True
-        self._client.step_alone()
-        has_reply = self._background_push is not None and not self._background_push.is_alive()
-        return has_reply or self._interval_has_elapsed()
-
-    def _interval_has_elapsed(self) -> bool:
-        steps, seconds = self._sync_every
-        if steps is not None and self._local_steps >= steps:
-            return True
-        return seconds is not None and time.monotonic() - self._last_sync >= seconds
-
-    def share_flat(self, local: NDArray[np.float32], loss: float | None = None) -> None:
-        """Internal: `share_now` for a flat buffer, which receives the parameters to continue from."""
-        if self._client is None or self.is_over:
-            return
-        if self._background_push is not None:
-            wait_start = time.monotonic()
-            self._client.catch_up()
-            self._background_push.join()
-            self._background_push = None
-            self._client.waited(time.monotonic() - wait_start)
-            self.base = self.values
-            # Mix the reply to the previous push with the local progress made since then.
-            local *= _LOCAL_WEIGHT
-            local += (1 - _LOCAL_WEIGHT) * self.values
-            if not self._interval_has_elapsed():
-                return
-        np.subtract(self.base, local, out=self._delta)
-        examples, self._local_examples = min(self._local_examples, _EXAMPLES_PER_PUSH_MAX), 0
-        self._local_steps, self._last_sync = 0, time.monotonic()
-        if self._syncs_in_background:
-            self._background_push = threading.Thread(target=self._push_in_background, args=(examples, loss))
-            self._background_push.start()
-            return
-        self.push_flat([self._delta], examples, loss)
-        self._last_sync = time.monotonic()
-        self.base = self.values
-        local[:] = self.values
-
-    def _push_in_background(self, examples: int, loss: float | None) -> None:
-        try:
-            self.push_flat([self._delta], examples, loss, in_background=True)
-        except WindlassError as error:
-            # The next call to the client raises the same error in the training thread.
-            print(f"error: {error}", file=sys.stderr)
+        strategy = self._strategy
+        if strategy is None:
+            self._replica.arrays = dict(zip(self._replica.arrays, map(np.asarray, arrays), strict=True))
+        elif isinstance(strategy, Gradients):
+            raise refused("share() cannot be used with optimizer=", hint="call push() with the gradients")
+        elif not self.needs_initial_sync and not strategy.is_finished:
+            strategy.before_step()
+            self._replica.arrays = self._replica.by_name(arrays)
+            strategy.after_step(examples, loss)
+        return self.arrays()
 
     def push(
         self,
@@ -287,41 +217,21 @@ class Run:
         """
         if lr is not None and rate is not None:
             raise TypeError(with_hint("push() got both lr and its alias rate", hint="pass only lr="))
-        if lr is None and rate is None:
+        if (lr := rate if lr is None else lr) is None:
             raise TypeError(with_hint("push() requires a learning rate", hint="pass lr=, such as lr=0.001"))
-        if not self.needs_initial_sync:
-            self._layout.pack(gradients, self._delta)
-            self.push_flat([self._delta], examples, loss, rate if lr is None else lr)
-        return self.arrays()
-
-    def push_flat(
-        self,
-        gradient: Sequence[NDArray[np.float32]],
-        examples: int,
-        loss: float | None = None,
-        lr: float | None = None,
-        in_background: bool = False,
-    ) -> None:
-        """Internal: `push` for a gradient given as flat pieces. Writes the result to `values`."""
-        if self._client is not None and not self.is_over:
-            loss = math.nan if loss is None else float(loss)
-            deferred, self._deferred_metrics = self._deferred_metrics, None
-            self._record_step(
-                self._client.push_pull(gradient, max(examples, 1), loss, self.values, None, lr, in_background)
+        strategy = self._strategy
+        if strategy is None or strategy.connection.optimizer is None:
+            raise refused(
+                "push() requires optimizer= in join()", hint='pass optimizer="sgd", or call share()'
             )
-            if deferred:
-                self.log(**deferred)
-
-    def push_from(self, variable: int, gradient: NDArray[np.float32], examples: int, lr: float) -> None:
-        """Internal: sends a flat gradient early, from `variable` onward. `push_flat` completes the push."""
-        if self._client is not None and not self.is_over:
-            self._deferred_metrics = self._deferred_metrics or {}
-            self._client.push_from(variable, gradient, examples, lr)
-
-    def _record_step(self, step: int | None) -> None:
-        _exit.failure = None
-        self.is_over = step is None
-        self.step = self.step if step is None else step
+        if not self.needs_initial_sync and not strategy.is_finished:
+            strategy.before_step()
+            if isinstance(strategy, Gradients):
+                named = self._replica.by_name(gradients)
+                strategy.push({name: flatten(array) for name, array in named.items()}, examples, lr, loss)
+            else:
+                strategy.after_step(examples, loss)
+        return self.arrays()
 
     def log(self, **metrics: float) -> None:
         """Reports custom metrics, like `windlass.log`.
@@ -335,10 +245,7 @@ class Run:
         Example:
             run.log(reward=12.5)
         """
-        if self._deferred_metrics is not None:
-            self._deferred_metrics |= metrics
-        elif self._client is not None and not self.is_over:
-            self._client.log({name: float(value) for name, value in metrics.items()})
+        _session.log(**metrics)
 
     def finish(self, arrays: Sequence[ArrayLike] | None = None) -> Arrays:
         """Waits for all workers to finish training, and returns the final parameters.
@@ -347,7 +254,7 @@ class Run:
 
         Args:
             arrays: This worker's current parameters, if they have changed since the last call to `share`.
-                With `--sync-every`, they are used to send the local steps that are still unsynchronized.
+                Rank 0's are then the result, such as the best parameters that it has seen.
 
         Returns:
             The final parameters, which are identical on every worker.
@@ -358,81 +265,43 @@ class Run:
         Example:
             w, b = run.finish()
         """
-        if self._client is not None and self in _active_runs:
-            local = np.empty_like(self.values)
-            self._layout.pack(self.current() if arrays is None else arrays, local)
-            self.finish_flat(local)
+        strategy = self._strategy
+        if (
+            arrays is not None
+            and not self.needs_initial_sync
+            and (strategy is None or not strategy.is_finished)
+        ):
+            named = self._replica.by_name(arrays)
+            is_changed = any(not np.array_equal(named[name], a) for name, a in self._replica.arrays.items())
+            self._replica.arrays = named
+            if strategy is not None and is_changed:
+                strategy.weights_loaded()
+        if strategy is not None:
+            strategy.finish()
         return self.arrays()
-
-    def finish_flat(self, local: NDArray[np.float32]) -> None:
-        """Internal: `finish` for a flat buffer. Writes the result to `values`."""
-        if self._client is None or self not in _active_runs:
-            return
-        _active_runs.remove(self)
-        if self._deferred_metrics is not None:
-            error = refused(
-                "the last backward() was not followed by optimizer.step(), which overlap=True requires",
-                hint="call optimizer.step() after every backward(), or remove overlap=True",
-            )
-            self.abort(str(error))
-            raise error
-        if self._takes_local_steps and (self._local_examples or self._background_push is not None):
-            # Send the local steps taken since the last push.
-            self._syncs_in_background, self._sync_every = False, (1, None)
-            self.share_flat(local)
-        self._client.result(self.values)
-        self._client.leave()
-        self.is_over = True
 
     def abort(self, reason: str) -> None:
         """Internal: fails the run for all workers, because this one cannot continue."""
-        if self._client is not None:
-            with contextlib.suppress(WindlassError):  # The run may have ended already.
-                # Between processes, a hint stays on the line of its error.
-                self._client.abort(reason.replace("\nhint: ", "; hint: "))
+        if self._strategy is not None:
+            self._strategy.connection.abort(reason)
 
     # The names of earlier releases.
     give_up = abort
-    is_astray = _alias("needs_initial_sync")
-    is_local = _alias("_takes_local_steps")
-    start = _alias("base")
 
+    @property
+    def is_astray(self) -> bool:
+        """Internal: an alias of `needs_initial_sync`."""
+        return self.needs_initial_sync
 
-# Runs that this script has joined and not finished. The other workers wait until it finishes or aborts them.
-_active_runs: list[Run] = []
+    @property
+    def is_local(self) -> bool:
+        """Internal: whether the run uses `--sync-every`."""
+        return self._strategy is not None and self._strategy.launcher.takes_local_steps
 
+    @property
+    def values(self) -> Flat:
+        """Internal: the parameters most recently received from the servers, as one flat array."""
+        assert self._strategy is not None
+        return self._strategy.connection.values
 
-def _finish_at_exit() -> None:
-    for run in list(_active_runs):
-        connection = launcher()
-        if connection is not None and connection.is_gone:
-            # Leave like any failed node. Aborting would end the run for the remaining nodes too.
-            return
-        try:
-            if _exit.failure is None:
-                run.finish()
-            else:
-                run.abort(_exit.failure)
-        except WindlassError as error:
-            print(f"error: {error}", file=sys.stderr)
-
-
-def log(**metrics: float) -> None:
-    """Reports custom metrics to `windlass top`, TensorBoard (as `train/NAME`) and the run's `events.jsonl`.
-
-    This does nothing without the launcher, before the script has joined, or after it has finished.
-
-    Args:
-        **metrics: Numbers by name.
-
-    Raises:
-        RunEnded: If the run has failed or the servers cannot be reached.
-
-    Example:
-        windlass.log(reward=12.5, grad_norm=0.3)
-    """
-    for run in _active_runs:
-        run.log(**metrics)
-
-
-atexit.register(_finish_at_exit)
+    start = values

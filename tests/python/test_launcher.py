@@ -229,17 +229,23 @@ def test_compare_keeps_finished_runs_when_a_flag_changes(workspace):
 
 
 @pytest.mark.parametrize(
-    ("flags", "each_step", "completed"),
+    ("flags", "source", "completed"),
     [
-        # windlass.join raises in a federated mode, before it has described the model.
-        ("--modes fedavg,sync --no-baselines", "", [False, True]),
+        # windlass.join rejects optimizer= in a federated mode, before it has described the model.
+        (
+            "--modes fedavg,sync --no-baselines",
+            script()
+            .replace("examples=100", "examples=100, optimizer='sgd'")
+            .replace("share([w + 0.01],", "push([-np.ones(4)], lr=0.01,"),
+            [False, True],
+        ),
         # The second run is the single-worker baseline.
-        ("--modes sync", "assert windlass.size() > 1 or step < 5", [True, False]),
+        ("--modes sync", script(each_step="assert windlass.size() > 1 or step < 5"), [True, False]),
     ],
     ids=["before joining", "during training"],
 )
-def test_compare_reports_the_other_modes_when_one_fails(workspace, flags, each_step, completed):
-    workspace.write(script(each_step=each_step))
+def test_compare_reports_the_other_modes_when_one_fails(workspace, flags, source, completed):
+    workspace.write(source)
     runs = compare(workspace, flags)
     assert ["failed" not in str(run["outcome"]).lower() for run in runs] == completed
     assert runs[completed.index(True)]["at_end"]["accuracy"] == pytest.approx(0.2, abs=1e-4)

@@ -66,13 +66,13 @@ def test_matches_pytorch(workspace, name, weight_decay):
     np.testing.assert_allclose(on_servers(workspace, spec), w.detach().numpy(), atol=1e-5, rtol=0)
 
 
-# PyTorch's Adagrad has state from its construction, so the adapter keeps it on the workers.
-@pytest.mark.parametrize("name", [name for name in PYTORCH if name != "adagrad"])
+@pytest.mark.parametrize("name", PYTORCH)
 def test_the_pytorch_adapter_selects_the_equivalent_optimizer(name):
-    spec, optimizer, _ = pytorch_pair(name, weight_decay=0.1)
+    spec, optimizer, w = pytorch_pair(name, weight_decay=0.1)
     from windlass.torch._optim import server_equivalent
 
-    assert set(re.split("[:,]", server_equivalent(optimizer).spec)) == set(re.split("[:,]", spec))
+    found, _ = server_equivalent([optimizer], {"w": w})
+    assert set(re.split("[:,]", found.spec)) == set(re.split("[:,]", spec))
 
 
 @pytest.mark.parametrize(

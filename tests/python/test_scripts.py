@@ -182,7 +182,6 @@ def test_a_script_that_exits_before_joining_is_reported(workspace):
 def test_flags_that_conflict_with_the_script_are_rejected(workspace):
     stderr = workspace.train(least_squares(), "--lr 0.1", code=2).stderr
     assert "--lr" in stderr and "script" in stderr
-    assert "windlass.train_clients" in workspace.train(least_squares(), "--mode fedavg", code=5).stderr
 
 
 def test_a_script_can_keep_running_after_training(workspace):

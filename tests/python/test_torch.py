@@ -58,7 +58,7 @@ def train(joins, variant=sys.argv[1]):
     schedule = torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.5)
     scaler = torch.amp.GradScaler("cpu", enabled=variant == "scaled")
     if joins:
-        loader = windlass.torch.join(model, optimizer, loader, scheduler=schedule)
+        loader = windlass.torch.join(model, optimizer, loader, scheduler=schedule, share="gradients")
     for batch, x in enumerate(loader):
         if batch == 22 and not os.path.exists("killed"):
             open("killed", "w"); os.kill(os.getpid(), 9)
@@ -120,7 +120,7 @@ def test_accumulation_schedulers_scalers_and_masks_survive_a_restart(workspace, 
     workspace.run(
         *"windlass train --run-dir run --workers 1 --".split(), *workspace.write(RESTARTED), variant
     )
-    assert set(workspace.model()) == {"weight", "bias"}
+    assert set(workspace.model()) == {"weight", "bias", "mask"}
 
 
 def test_the_last_local_steps_of_an_unmodified_script_count(workspace):
@@ -145,6 +145,7 @@ def test_the_last_local_steps_of_an_unmodified_script_count(workspace):
     [
         (f"SGD({TWO_GROUPS}, lr=0.1, momentum=0.9, nesterov=True)", "gradients"),
         ("Adadelta(model.parameters())", "auto"),
+        ("Adadelta(model.parameters())", "updates"),
         *(
             pytest.param(f"{name}({TWO_GROUPS}, lr=0.01, weight_decay=0.1)", share, marks=pytest.mark.slow)
             for name in ("SGD", "RMSprop", "Adam", "AdamW")
@@ -227,12 +228,16 @@ def test_buffers_are_synchronized_and_overlap_is_bitwise_identical(workspace):
     ids=["momentum", "clipping", "accumulation", "unfreezing"],
 )
 def test_changes_that_the_servers_would_miss_are_rejected(workspace, parts, message):
-    stderr = workspace.train(script(**parts), "--workers 1", code=5).stderr
+    stderr = workspace.train(script(**parts), "--workers 1 --mode async", code=5).stderr
     assert re.search(f"{re.escape(message)}.*\nhint: ", stderr)
 
 
-def test_killing_a_worker_does_not_change_the_result_in_sync(workspace):
-    parts = {"optimizer": "Adam(model.parameters(), lr=0.01)", "shuffle": True}
+def test_killing_a_worker_does_not_change_the_result_of_the_servers_optimizer(workspace):
+    parts = {
+        "optimizer": "Adam(model.parameters(), lr=0.01)",
+        "shuffle": True,
+        "options": "share='gradients'",
+    }
     kill = (
         "if (windlass.rank(), epoch, batch) == (1, 1, 4) and not os.path.exists('killed'): "
         "pathlib.Path('killed').touch(); os.kill(os.getpid(), signal.SIGKILL)"
@@ -243,14 +248,14 @@ def test_killing_a_worker_does_not_change_the_result_in_sync(workspace):
 
 
 def test_released_cursor_and_optimizer_files_still_load(tmp_path):
-    from windlass.torch._resume import DataCursor, OptimizerSnapshot
+    from windlass._strategies.local_state import LocalState
+    from windlass.torch._replica import TorchReplica
 
     np.array([[4, 1], [8, 2], [12, 3]], "<u8").tofile(tmp_path / "worker-1-of-2.bookmark")
     np.savez(tmp_path / "worker-1.npz", **{"0 momentum_buffer": np.float32([1, 2])})
-    connection = SimpleNamespace(directory=tmp_path, rank=1, size=2, sync_every_steps=None)
-    cursor = DataCursor(connection, step=2)
-    assert (cursor.batches, cursor.steps) == (8, 2)
+    files = LocalState(SimpleNamespace(directory=tmp_path, rank=1, size=2))
+    assert files.load_bookmark(step=2) == (8, 2)
     parameter = nn.Parameter(torch.zeros(2))
     optimizer = torch.optim.SGD([parameter], lr=0.1, momentum=0.9)
-    OptimizerSnapshot(connection, optimizer, step=2)
+    TorchReplica([], [optimizer]).load_released_state(files.released_optimizer_file, steps=2)
     assert optimizer.state[parameter]["momentum_buffer"].tolist() == [1, 2]

@@ -1,128 +1,220 @@
-"""Gives each worker its data partition, reshuffled every epoch."""
+"""The loader that `join` returns."""
 
+import contextlib
+import gc
 import itertools
-from collections.abc import Iterator, Mapping
-from typing import Any, Protocol
+import weakref
+from collections.abc import Generator, Iterator
+from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, IterableDataset, RandomSampler, Sampler, SequentialSampler
 
-from .._launcher import rank, seed, world_size
-
-# The DataLoader arguments that a partitioned copy takes from the original.
-_COPIED_OPTIONS = (
-    "batch_size",
-    "num_workers",
-    "collate_fn",
-    "pin_memory",
-    "drop_last",
-    "timeout",
-    "worker_init_fn",
-    "multiprocessing_context",
-    "generator",
-    "prefetch_factor",
-    "persistent_workers",
-)
-
-
-class RunStatus(Protocol):
-    """Lets a loader stop when the run ends."""
-
-    is_over: bool
-
-
-class _PartitionSampler(Sampler[int]):
-    """Yields the indices of this worker's examples. The next epoch omits the first `skip` of them."""
-
-    def __init__(self, length: int, shuffle: bool) -> None:
-        self._length, self._shuffle, self._epoch, self.skip = length, shuffle, 0, 0
-
-    def __len__(self) -> int:
-        return len(range(rank(), self._length, world_size()))
-
-    def __iter__(self) -> Iterator[int]:
-        order = np.arange(self._length)
-        if self._shuffle:
-            order = np.random.default_rng((seed(), self._epoch)).permutation(self._length)
-        self._epoch += 1
-        indices: list[int] = order[rank() :: world_size()].tolist()
-        skip, self.skip = self.skip, 0
-        return iter(indices[skip:])
+from .._batches import Epoch, StreamEpoch, deliver
+from .._errors import refused
+from .._launcher import rank, worker_info, world_size
+from .._progress import Cursor
+from . import _group, _hooks
+from ._average import AverageTraining
+from ._epochs import Fetcher, IndexEpoch
+from ._order import Batching, Division, division_of, has_indices, length_of, total_if_sharded
+from ._stream import every_nth, examples_in
+from ._training import Training
 
 
 class PartitionedLoader:
-    """Yields this worker's batches, and counts the batches and examples."""
+    """Yields this worker's batches while the script trains, and all batches otherwise."""
 
-    def __init__(self, loader: Any, sampler: _PartitionSampler | None) -> None:
-        self._loader, self._sampler = loader, sampler
-        self._run: RunStatus | None = None
-        self._batches_to_skip = 0
-        self.batches = 0
-        self.examples_since_step = 0
-
-    def attach(self, run: RunStatus, completed_batches: int) -> "PartitionedLoader":
-        """Makes the loader stop when `run` ends, and skip the batches completed before a restart."""
-        self._run, self._batches_to_skip = run, completed_batches
-        self.batches += completed_batches
-        return self
+    def __init__(self, loader: Any, partition: bool, labels: Any, is_federated: bool) -> None:
+        self.original = loader
+        self.division = division_of(loader, partition, is_federated)
+        self.has_indices = has_indices(loader)
+        self._batching = Batching(loader, labels) if self.has_indices else None
+        self._fetcher = None if self._batching is None else Fetcher(loader)
+        if self._batching is None and self.division is Division.FIXED and worker_info().partition != "iid":
+            raise refused(
+                f"`--partition {worker_info().partition}` needs a DataLoader over a map-style dataset",
+                hint="partition the data with windlass.shard(), and pass partition=False to join()",
+            )
+        # Whether the script may also use this loader for loops that do not train, and whether it has trained.
+        self.is_guessed = self.has_trained = False
+        self._latest: weakref.ref[_Iterator] | None = None
+        self._averages = False
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._loader, name)
+        if name == "original":
+            raise AttributeError(name)
+        return getattr(self.original, name)
+
+    def total_examples(self) -> int:
+        """Returns the examples in one epoch of all workers, or 0 if that is unknown."""
+        dataset = getattr(self.original, "dataset", None)
+        length = length_of(dataset) or 0
+        if self.division is not Division.OWN:
+            return length
+        own = length_of(getattr(self.original, "sampler", None)) or length
+        return total_if_sharded(dataset) or own * world_size()
 
     def __len__(self) -> int:
-        return len(self._loader) if self._sampler else len(range(rank(), len(self._loader), world_size()))
+        if not torch.is_grad_enabled():
+            return len(self.original)
+        if (training := _hooks.current()) is not None:
+            self._averages = training.strategy.averages
+        return self.own_length(self._averages)
 
-    def _start_epoch(self) -> Iterator[Any]:
-        if self._sampler is None:
-            # With a custom order, every worker iterates over the whole loader and takes every n-th batch.
-            return itertools.islice(self._loader, rank(), None, world_size())
-        skip, self._batches_to_skip = self._batches_to_skip, max(self._batches_to_skip - len(self), 0)
-        self._sampler.skip = min(skip, len(self)) * (self._loader.batch_size or 1)
-        batches: Iterator[Any] = iter(self._loader)
-        return batches
+    def own_length(self, averages: bool) -> int:
+        """Returns the number of batches in one epoch of this worker."""
+        if self._batching is not None:
+            return self._batching.count(self.division, averages)
+        if self.division is Division.OWN:
+            return len(self.original)
+        return len(range(0 if averages else rank(), len(self.original), world_size()))
 
     def __iter__(self) -> Iterator[Any]:
-        for batch in self._start_epoch():
-            if self._run is not None and self._run.is_over:
-                return
-            if self._sampler is None and self._batches_to_skip:
-                self._batches_to_skip -= 1
-                continue
-            self.batches += 1
-            self.examples_since_step += _batch_size(batch)
+        training, follower = _hooks.current(), _group.follower
+        if not torch.is_grad_enabled() or training is None and follower is None:
+            return self.read_all()
+        if training is None:
+            return self._follow()
+        # The script may still hold the iterator of an epoch that it has abandoned.
+        if self._latest is not None and (previous := self._latest()) is not None:
+            previous.abandon()
+        iterator = _Iterator(self, training)
+        self._latest = weakref.ref(iterator)
+        return iterator
+
+    def read_all(self) -> Iterator[Any]:
+        """Returns the original loader's iterator."""
+        iterate = getattr(type(self.original).__iter__, "__wrapped__", iter) if self.is_guessed else iter
+        batches: Iterator[Any] = iterate(self.original)
+        return batches
+
+    def _own_stream(self, training: Training | None, epoch: int) -> Iterator[Any]:
+        if self.division is Division.OWN:
+            return self.read_all()
+        batches = self.original if isinstance(self.original, (list, tuple)) else _Lazy(self)
+        return every_nth(batches, None if training is None else training.strategy, epoch)
+
+    def open_epoch(self, training: Training, cursor: Cursor) -> Epoch:
+        """Returns the source of this worker's batches."""
+        if isinstance(training, AverageTraining):
+            training.check_structure()
+        if self._batching is None or self._fetcher is None:
+            return StreamEpoch(
+                training.strategy, cursor, lambda: self._own_stream(training, cursor.epoch), examples_in
+            )
+        dataset = self.original.dataset
+        return IndexEpoch(training.strategy, cursor, self._batching, self.division, self._fetcher, dataset)
+
+    def read_rest(self, epoch: Epoch) -> Iterator[Any]:
+        """Returns all batches except the first of this worker, for a loop that turns out not to train."""
+        if not isinstance(epoch, IndexEpoch):
+            first = 0 if self.division is Division.OWN else rank()
+            return (batch for index, batch in enumerate(self.read_all()) if index != first)
+        assert self._batching is not None and self._fetcher is not None
+        order = self._batching.draw()
+        rest = self._batching.select(order, ~np.isin(order.indices, epoch.steps[0].indices))
+        return self._fetcher.load([rest[batch] for batch in range(len(rest))])
+
+    def _follow(self) -> Iterator[Any]:
+        """Yields the same batch numbers as the leader of this worker's process group."""
+        follower = _group.follower
+        assert follower is not None
+        if (start := follower.receive()) is None:
+            return
+        epoch, completed = start
+        batches: Iterator[Any]
+        if self._batching is None or self._fetcher is None:
+            batches = itertools.islice(self._own_stream(None, epoch), completed, None)
+        else:
+            self._fetcher.draw_seed()
+            order = self._batching.own(self.division, epoch)
+            batches = self._fetcher.load([order[batch] for batch in range(completed, len(order))])
+        for batch in batches:
             yield batch
+            if follower.is_over:
+                break
+        follower.receive()
 
 
-def _batch_size(batch: Any) -> int:
-    """Returns the length of the first tensor in a batch."""
-    if isinstance(batch, torch.Tensor):
-        return len(batch) if batch.dim() else 1
-    if isinstance(batch, Mapping):
-        batch = list(batch.values())
-    return _batch_size(batch[0]) if isinstance(batch, (list, tuple)) and batch else 1
+class _Lazy:
+    def __init__(self, loader: PartitionedLoader) -> None:
+        self._loader = loader
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._loader.read_all()
 
 
-def _has_default_sampler(loader: Any) -> bool:
-    """Whether `loader` is a DataLoader that covers its whole dataset, in order or shuffled."""
-    if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
-        return False
-    sampler: Any = loader.sampler
-    is_default = loader.batch_size is not None and type(sampler) in (RandomSampler, SequentialSampler)
-    return is_default and len(sampler) == len(sampler.data_source)
+class _Iterator:
+    """One epoch of a `PartitionedLoader`."""
+
+    def __init__(self, loader: PartitionedLoader, training: Training) -> None:
+        self._loader, self._training = loader, training
+        self._has_started, self._steps_at_start = False, training.strategy.progress.steps
+        # The number of batches that the script had finished before a restart, once that is known.
+        self._completed = [0]
+        self._batches = _train(loader, training, self._completed)
+        self._is_counting = False
+
+    def __iter__(self) -> "_Iterator":
+        return self
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def abandon(self) -> None:
+        """Ends the epoch, unless the script is using it together with the next one."""
+        if self._has_started and self._steps_at_start != self._training.strategy.progress.steps:
+            self._batches.close()
+
+    def __next__(self) -> Any:
+        if self._is_counting:
+            return None
+        self._has_started = True
+        batch = next(self._batches)
+        if completed := self._completed.pop() if self._completed else 0:
+            self._advance_enumerate(completed)
+        return batch
+
+    def _advance_enumerate(self, count: int) -> None:
+        """Makes `enumerate(loader)` continue its count, on which gradient accumulation usually depends."""
+        self._is_counting = True
+        for counter in gc.get_referrers(self):
+            if type(counter) is enumerate:
+                # It takes its next number only after this call has returned.
+                for _ in range(count):
+                    next(counter)
+        self._is_counting = False
 
 
-def is_partitioned(loader: DataLoader[Any]) -> bool:
-    """Whether `loader` already yields only this worker's examples."""
-    return isinstance(loader.sampler, _PartitionSampler)
+def _train(loader: PartitionedLoader, training: Training, completed: list[int]) -> Generator[Any, None, None]:
+    opened: list[tuple[Epoch, Cursor]] = []
 
+    def open_epoch(cursor: Cursor) -> Epoch:
+        opened.append((loader.open_epoch(training, cursor), cursor))
+        completed[0] = opened[0][0].completed
+        return opened[0][0]
 
-def partition(loader: Any) -> PartitionedLoader:
-    """Returns a loader that yields only this worker's examples."""
-    if isinstance(loader, PartitionedLoader):
-        return loader
-    if not _has_default_sampler(loader):
-        return PartitionedLoader(loader, None)
-    sampler = _PartitionSampler(len(loader.dataset), type(loader.sampler) is RandomSampler)
-    options = {name: getattr(loader, name) for name in _COPIED_OPTIONS}
-    return PartitionedLoader(DataLoader(loader.dataset, sampler=sampler, **options), sampler)
+    key, delivered = object(), 0
+    try:
+        with contextlib.closing(deliver(training.strategy, open_epoch)) as batches:
+            for batch in batches:
+                epoch, cursor = opened[0]
+                if training.leader is not None and not delivered:
+                    training.leader.synchronize((cursor.epoch, epoch.completed))
+                _hooks.forget_failed_step()
+                training.on_batch(key, batch)
+                delivered += 1
+                yield batch.data
+                loader.has_trained |= cursor.has_trained
+                if loader.is_guessed and not cursor.has_trained:
+                    break
+            else:
+                if training.leader is not None:
+                    training.leader.synchronize()
+                return
+    finally:
+        training.batches.pop(key, None)
+        if opened and not opened[0][1].has_trained:
+            training.on_untrained_epoch()
+    yield from loader.read_rest(opened[0][0])

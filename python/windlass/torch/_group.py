@@ -6,59 +6,89 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from .._launcher import WorkerInfo, follow
+from .. import _tree
+from .._launcher import WorkerInfo, follow, worker_info
+from .._strategies import Strategy
+from ._replica import TorchReplica
+
+# This process's part in its group, if it is not the leader and is training.
+follower: "Follower | None" = None
 
 
-class Group:
-    """The default process group, within which PyTorch averages gradients."""
+def has_peers() -> bool:
+    """Whether the default group, within which PyTorch averages gradients, has other processes."""
+    return dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
 
-    def __init__(self) -> None:
-        self.is_leader: bool = dist.get_rank() == 0
-        # NCCL can only send tensors that are on a GPU.
-        self._device = "cuda" if dist.get_backend() == "nccl" else "cpu"
 
-    @classmethod
-    def current(cls) -> "Group | None":
-        """Returns this process's group, or None unless it is one of several processes."""
-        has_peers = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
-        return cls() if has_peers else None
+def is_follower() -> bool:
+    """Whether another process joins the run on behalf of this one."""
+    return has_peers() and dist.get_rank() != 0
 
-    def broadcast_ints(self, *numbers: int) -> list[int]:
-        """Returns the leader's numbers. Followers pass the same number of placeholders."""
-        tensor = torch.tensor(numbers, dtype=torch.int64, device=self._device)
-        dist.broadcast(tensor, 0)
-        received: list[int] = tensor.tolist()
-        return received
 
-    def broadcast_tensors(self, tensors: list[Any]) -> None:
-        """Copies the leader's tensors to every process."""
-        for tensor in tensors:
-            dist.broadcast(tensor, 0)
+def _broadcast(tree: Any = None) -> Any:
+    """Returns the leader's tree."""
+    # NCCL can only send tensors that are on a GPU.
+    device = "cuda" if dist.get_backend() == "nccl" else "cpu"
+    data = bytearray(_tree.dumps(tree))
+    length = torch.tensor(len(data), device=device)
+    dist.broadcast(length, 0)
+    buffer = torch.frombuffer(data if dist.get_rank() == 0 else bytearray(int(length)), dtype=torch.uint8).to(
+        device
+    )
+    dist.broadcast(buffer, 0)
+    return tree if dist.get_rank() == 0 else _tree.loads(buffer.cpu().numpy().tobytes())
+
+
+def introduce(is_evaluator: bool = False, is_federated: bool = False) -> bool:
+    """Gives the followers the leader's position in the run. Returns whether the mode is federated."""
+    is_evaluator, is_federated, info = _broadcast(
+        None if is_follower() else (is_evaluator, is_federated, tuple(worker_info()))
+    )
+    if is_follower():
+        if is_evaluator:
+            # The leader evaluates the model without its followers.
+            sys.exit()
+        follow(WorkerInfo(*info))
+    return bool(is_federated)
+
+
+class Leader:
+    """Passes on what it receives from the run."""
+
+    def __init__(self, strategy: Strategy, replica: TorchReplica) -> None:
+        self._strategy, self._replica = strategy, replica
+        self._sent_writes, self._sent_restores = -1, 0
+
+    def synchronize(self, epoch_start: tuple[int, int] | None = None) -> None:
+        """Sends the model and the optimizer state, if they have been replaced, to `Follower.receive`."""
+        replica = self._replica
+        tensors = replica.read_all() if replica.writes != self._sent_writes else {}
+        state = replica.shared_state() if replica.state.restores != self._sent_restores else None
+        self._sent_writes, self._sent_restores = replica.writes, replica.state.restores
+        _broadcast((tensors, state, self._strategy.is_over, epoch_start))
 
 
 class Follower:
     """A process that receives the run's parameters from its group's leader."""
 
-    def __init__(self, group: Group, tensors: list[Any], optimizer: torch.optim.Optimizer) -> None:
-        self._group, self._tensors = group, tensors
-        (is_evaluator,) = group.broadcast_ints(0)
-        if is_evaluator:
-            # The leader evaluates the model without its followers.
-            sys.exit()
-        rank, size, seed, self.batches, self.steps = group.broadcast_ints(0, 0, 0, 0, 0)
-        follow(WorkerInfo(rank, size, seed))
-        self.is_over = False
-        group.broadcast_tensors(tensors)
-        optimizer.register_step_post_hook(lambda *_: self._after_step())
+    def __init__(self, replica: TorchReplica, optimizers: list[torch.optim.Optimizer]) -> None:
+        self._replica, self.is_over = replica, False
+        self._hooks = [optimizer.register_step_post_hook(self._after_step) for optimizer in optimizers]
+        self.receive()
 
-    @torch.no_grad()
-    def _after_step(self) -> None:
-        has_synced, is_over = self._group.broadcast_ints(0, 0)
-        self.is_over = bool(is_over)
-        if has_synced:
-            self._group.broadcast_tensors(self._tensors)
+    def _after_step(self, *_: Any) -> None:
+        self.receive()
 
-    @torch.no_grad()
+    def receive(self) -> tuple[int, int] | None:
+        """Returns the epoch and the number of its completed batches, if the leader has just begun one."""
+        tensors, state, self.is_over, epoch_start = _broadcast()
+        self._replica.write(tensors)
+        if state is not None:
+            self._replica.load_shared_state(state, 0)
+        return epoch_start  # type: ignore[no-any-return]
+
     def finish(self) -> None:
         """Receives the final parameters."""
-        self._group.broadcast_tensors(self._tensors)
+        for hook in self._hooks:
+            hook.remove()
+        self.receive()

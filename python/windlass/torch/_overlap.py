@@ -62,7 +62,9 @@ class Overlap:
 
 
 def gradient_of(parameter: Any) -> Any:
-    """Returns a parameter's gradient as a dense float32 CPU tensor, copying it only if necessary."""
-    if parameter.grad is None:
-        return torch.zeros(parameter.shape, dtype=torch.float32, device="cpu")
-    return parameter.grad.detach().to_dense().to("cpu", torch.float32)
+    """Returns a parameter's gradient as a flat float32 CPU tensor, copying it only if necessary."""
+    gradient = torch.zeros_like(parameter, device="cpu") if parameter.grad is None else parameter.grad
+    gradient = gradient.detach().to_dense()
+    if gradient.is_complex():
+        gradient = torch.view_as_real(gradient.resolve_conj())
+    return gradient.to("cpu", torch.float32).reshape(-1).contiguous()

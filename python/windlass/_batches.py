@@ -1,0 +1,137 @@
+"""Delivers a worker's batches for one epoch, with fillers, and keeps its position up to date."""
+
+import abc
+import contextlib
+import itertools
+from collections.abc import Callable, Generator, Iterable, Iterator
+from typing import Any, NamedTuple
+
+from . import _random
+from ._errors import refused, warn
+from ._launcher import world_size
+from ._progress import Cursor, Place
+from ._strategies import Strategy
+
+_END = object()
+
+
+class Batch(NamedTuple):
+    """A batch, and its part in the step."""
+
+    data: Any
+    # This is 0 for a filler, which a worker computes only because the others still have data.
+    examples: int
+    # Whether all workers' batches for this step have the same size.
+    is_even: bool
+    # The `Cursor.offset` after this batch.
+    offset: int
+
+
+class Epoch(abc.ABC):
+    """The source of one epoch's batches."""
+
+    # The number of this worker's batches that were complete before a restart.
+    completed = 0
+
+    @abc.abstractmethod
+    def may_have_next(self) -> bool:
+        """Whether `next` may return a batch. This must be the same on all workers, and load nothing."""
+
+    @abc.abstractmethod
+    def next(self) -> Batch | None:
+        """Loads the next batch, or returns None at the end."""
+
+
+class StreamEpoch(Epoch):
+    """An epoch of any iterable. It can only resume by reading and discarding the completed batches."""
+
+    def __init__(
+        self,
+        strategy: Strategy,
+        cursor: Cursor,
+        iterate: Callable[[], Iterable[Any]],
+        count_examples: Callable[[Any], int],
+    ) -> None:
+        self._strategy, self._count_examples = strategy, count_examples
+        # The offset counts the batches of all workers.
+        self.completed = self._delivered = cursor.offset // world_size()
+        if cursor.details is not None:
+            _random.restore(cursor.details["random"])
+        cursor.details = {"random": _random.capture()} if strategy.averages else None
+        self._batches = iter(iterate())
+        self._filler: Any = _END
+        for self._filler in itertools.islice(self._batches, self._delivered):  # noqa: B020
+            pass
+
+    def may_have_next(self) -> bool:
+        return True
+
+    def next(self) -> Batch | None:
+        data = next(self._batches, _END)
+        examples = 0 if data is _END else self._count_examples(data)
+        sizes = self._strategy.gather_numbers(examples, "loading a batch")
+        if not any(sizes):
+            return None
+        if data is _END and self._filler is _END:
+            raise refused(
+                "this worker has no data for the epoch, but others do",
+                hint="give every worker at least one batch, or use fewer workers",
+            )
+        self._filler = self._filler if data is _END else data
+        self._delivered += 1
+        return Batch(self._filler, examples, len(set(sizes)) == 1, self._delivered * world_size())
+
+
+def deliver(strategy: Strategy, open_epoch: Callable[[Cursor], Epoch]) -> Generator[Batch, None, None]:
+    """Yields the batches of one epoch. Checkpoints are taken, and restored, between them."""
+    strategy.prepare()
+    if not strategy.is_over:
+        strategy.end_epoch()
+    cursor = strategy.progress.open_epoch()
+    try:
+        if cursor.is_skipped:
+            _warn_about_skipping(strategy)
+        else:
+            yield from _deliver_epoch(strategy, cursor, open_epoch(cursor))
+    finally:
+        strategy.progress.close_epoch(cursor)
+
+
+def _deliver_epoch(strategy: Strategy, cursor: Cursor, epoch: Epoch) -> Iterator[Batch]:
+    progress = strategy.progress
+    if cursor.is_resumed:
+        _warn_about_skipping(strategy)
+    progress.reach(cursor)
+    # After the run has stopped, an epoch has one batch: an empty one could raise in the script.
+    is_first = True
+    while epoch.may_have_next() and (is_first or not strategy.is_over) and not strategy.is_finished:
+        progress.reach(cursor)
+        strategy.safe_point(Place.BATCH)
+        if (batch := epoch.next()) is None:
+            break
+        cursor.offset = batch.offset
+        if progress.batches_to_skip:
+            progress.batches_to_skip -= 1
+            continue
+        is_first = False
+        yield batch
+    if not strategy.is_over and not strategy.is_finished:
+        strategy.end_epoch()
+
+
+def _warn_about_skipping(strategy: Strategy) -> None:
+    if strategy.progress.loop is None and strategy.progress.target is not None:
+        warn(
+            "after the restart, the loader skips the completed batches, but the script's own variables and "
+            "counters are not restored; a loop that counts its steps will take too many",
+            hint="replace range() in the training loop with windlass.epochs() or windlass.steps()",
+        )
+
+
+def own_batches(
+    strategy: Strategy, batches: Iterable[Any], count_examples: Callable[[Any], int]
+) -> Generator[Batch, None, None]:
+    """Yields one epoch of a worker's own batches, followed by fillers while other workers have more."""
+    epoch = deliver(strategy, lambda cursor: StreamEpoch(strategy, cursor, lambda: batches, count_examples))
+    with contextlib.closing(epoch):
+        yield from epoch

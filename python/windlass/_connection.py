@@ -1,0 +1,132 @@
+"""Holds what the trainings of one script have in common: the client, and the results so far."""
+
+import contextlib
+import os
+import signal
+import threading
+from typing import Any, NamedTuple, NoReturn, cast
+
+from ._errors import warn
+from ._launcher import Launcher
+from ._variables import Variables
+from ._windlass import Client, RolledBack, RunEnded, WindlassError
+
+# How long a worker that has received SIGTERM keeps training, so that the run can save a final checkpoint.
+_SIGTERM_SECONDS = 10
+
+
+class ServerOptimizer(NamedTuple):
+    """An optimizer for the servers to run."""
+
+    # The name and hyperparameters, in the syntax of --optimizer.
+    spec: str
+    # For each parameter: its `rate` relative to the learning rate of a push, and its `weight_decay`.
+    settings: dict[str, dict[str, float]]
+
+
+class _RestartingClient:
+    """A client that restarts the script when the run has rolled back, before the script can catch that."""
+
+    def __init__(self, client: Client, launcher: Launcher) -> None:
+        self._client, self._launcher = client, launcher
+
+    def __getattr__(self, name: str) -> Any:
+        method = getattr(self._client, name)
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            try:
+                return method(*args, **kwargs)
+            except RolledBack:
+                self._launcher.restart()
+
+        setattr(self, name, call)
+        return call
+
+
+class Connection:
+    """A script's membership in a run."""
+
+    def __init__(
+        self,
+        launcher: Launcher,
+        client: Client,
+        variables: Variables,
+        share: str,
+        optimizer: ServerOptimizer | None,
+    ) -> None:
+        self.launcher, self.variables, self.share, self.optimizer = launcher, variables, share, optimizer
+        self.client = cast(Client, _RestartingClient(client, launcher))
+        # The parameters most recently exchanged with the servers.
+        self.values = variables.empty()
+        # What a restart needs to skip each finished training.
+        self.history: list[dict[str, Any]] = []
+        # The training in which a restarted script continues, and the state that its strategy has loaded.
+        self.resumed_training = 0
+        self.restart_point: dict[str, Any] = {}
+        # Whether the script has been restarted, and has not reached its saved position yet.
+        self.is_skipping = False
+        # Whether the run has reached its target.
+        self.is_stopped = False
+        self.has_left = False
+        self._is_terminated = self._has_run_ended = False
+        if share == "average":
+            threading.Thread(target=self._watch, name="windlass-watch", daemon=True).start()
+            self._delay_sigterm()
+
+    def _watch(self) -> None:
+        # The coordinator awaits the restarted scripts only for the join timeout, so this cannot wait until
+        # the script makes its next call.
+        if self.client.watch() and not self._is_terminated:
+            self.launcher.restart()
+        self._has_run_ended = True
+        if self._is_terminated:
+            _exit_as_terminated()
+
+    def _delay_sigterm(self) -> None:
+        """A scheduler signals all processes at once, but a checkpoint needs one more step of every worker."""
+        process = os.getpid()
+
+        def on_sigterm(*_: Any) -> None:
+            is_repeated, self._is_terminated = self._is_terminated, True
+            if is_repeated or self._has_run_ended or os.getpid() != process:
+                signal.signal(signal.SIGTERM, signal.SIG_DFL)
+                signal.raise_signal(signal.SIGTERM)
+            timer = threading.Timer(_SIGTERM_SECONDS, _exit_as_terminated)
+            timer.daemon = True
+            timer.start()
+
+        is_main = threading.current_thread() is threading.main_thread()
+        if self.launcher.keeps_checkpoints and is_main and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+            signal.signal(signal.SIGTERM, on_sigterm)
+
+    def start_over(self, reason: str) -> NoReturn:
+        """Restarts the script, which then skips nothing."""
+        warn(
+            f"{reason}, so it starts again from its first step",
+            hint="to continue from the checkpoint, loop over windlass.epochs() or windlass.steps()",
+        )
+        self.launcher.restart(start_over=True)
+
+    def diverge(self, problem: str) -> NoReturn:
+        """Fails the run because training has diverged."""
+        reason = f"training diverged: {problem}\nhint: lower the learning rate, or check the data for NaN"
+        self.abort(reason, diverged=True)
+        raise RunEnded(reason)
+
+    def abort(self, reason: str, diverged: bool = False) -> None:
+        """Fails the run for all workers, because this one cannot continue."""
+        self.has_left, self.is_skipping = True, False
+        with contextlib.suppress(WindlassError):  # The run may have ended already.
+            # Between processes, a hint stays on the line of its error.
+            self.client.abort(reason.replace("\nhint: ", "; hint: "), diverged)
+
+    def leave(self) -> None:
+        """Waits until all workers are done, and leaves the run."""
+        self.has_left = True
+        self.client.result(self.values)
+        self.client.leave()
+
+
+def _exit_as_terminated() -> None:
+    # Only the main thread may restore the default handler, and it may be busy in native code.
+    os._exit(128 + signal.SIGTERM)

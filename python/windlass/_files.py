@@ -1,0 +1,18 @@
+"""Writes files in the run directory."""
+
+import os
+from pathlib import Path
+
+
+def write_atomically(path: Path, *parts: bytes | memoryview, is_durable: bool = True) -> None:
+    """Replaces a file, so that a reader finds either the old or the new contents."""
+    temporary = path.with_name(f"{path.name}.part")
+    try:
+        with temporary.open("wb") as file:
+            file.writelines(parts)
+            if is_durable:
+                file.flush()
+                os.fsync(file.fileno())
+        temporary.replace(path)
+    finally:
+        temporary.unlink(missing_ok=True)

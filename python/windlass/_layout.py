@@ -1,0 +1,47 @@
+"""Converts between arrays and the flat float32 buffer that the servers store."""
+
+from collections.abc import Iterable
+from typing import Any
+
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
+Arrays = list[NDArray[Any]]
+Flat = NDArray[np.float32]
+
+
+class FlatLayout:
+    """The places of several arrays in one buffer. A complex number takes two elements."""
+
+    def __init__(self, arrays: Iterable[ArrayLike]) -> None:
+        self._types = [(array.shape, array.dtype) for array in map(np.asarray, arrays)]
+        # The shape of each array on the servers.
+        self.shapes = [(*shape, 2) if dtype.kind == "c" else shape for shape, dtype in self._types]
+        ends = np.cumsum([np.prod(shape, dtype=np.int64) for shape in self.shapes]).tolist()
+        self.slices = [slice(start, end) for start, end in zip([0, *ends], ends, strict=False)]
+        self.size: int = ends[-1] if ends else 0
+
+    def pack(self, arrays: Iterable[ArrayLike], into: Flat) -> None:
+        """Copies the arrays into a flat buffer."""
+        for array, view in zip(arrays, self.views(into), strict=True):
+            view[...] = np.asarray(array).reshape(view.shape)
+
+    def views(self, flat: Flat) -> Arrays:
+        """Returns the arrays in a flat buffer without copying them, as float32 or complex64."""
+        return [
+            (flat[place].view(np.complex64) if dtype.kind == "c" else flat[place]).reshape(shape)
+            for (shape, dtype), place in zip(self._types, self.slices, strict=True)
+        ]
+
+    def unpack(self, flat: Flat) -> Arrays:
+        """Returns copies of the arrays in a flat buffer, with their original shapes and dtypes."""
+        return [
+            np.array(np.rint(view) if dtype.kind in "iub" else view, dtype)
+            for view, (_, dtype) in zip(self.views(flat), self._types, strict=True)
+        ]
+
+
+def flatten(array: NDArray[Any]) -> Flat:
+    """Returns an array as the servers store it, without a copy if possible."""
+    dtype = np.complex64 if array.dtype.kind == "c" else np.float32
+    return np.ascontiguousarray(array, dtype).reshape(-1).view(np.float32)

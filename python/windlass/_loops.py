@@ -1,0 +1,106 @@
+"""Training loops that continue at the right iteration after a restart."""
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from . import _objects, _session, _tree
+from ._errors import refused
+
+
+class _Range:
+    """An iterable like `range(count)`. It has a length, which progress bars use."""
+
+    def __init__(self, count: int, state: Iterable[Any], counts_steps: bool) -> None:
+        self._count, self._counts_steps = len(range(count)), counts_steps
+        self._state = list(state) if isinstance(state, (list, tuple)) else [state]
+        for value in self._state:
+            _check_state(value)
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[int]:
+        _session.check_single_process("steps" if self._counts_steps else "epochs")
+        strategy = _session.join_if_possible()
+        if strategy is None:
+            yield from range(self._count)
+            return
+        strategy.prepare()
+        loop = strategy.progress.begin_loop(self._state, self._counts_steps)
+        try:
+            while loop.iteration < self._count and not loop.is_broken and not strategy.is_over:
+                if not strategy.is_finished:
+                    strategy.begin_iteration(loop)
+                # This stays set if the script leaves the loop here.
+                loop.is_broken = True
+                yield loop.iteration
+                strategy.replica.wait_for_steps()
+                loop.iteration, loop.is_broken = loop.iteration + 1, False
+                if not strategy.is_finished:
+                    strategy.end_iteration(loop)
+        finally:
+            loop.is_running = False
+
+
+def _check_state(value: Any) -> None:
+    if not _objects.is_restorable_in_place(value):
+        raise refused(
+            f"state= contains a {type(value).__name__}, which cannot be restored in place",
+            hint='keep it in a dict, such as state=[{"best": best}], and update that dict in the loop',
+        )
+    try:
+        _tree.dumps(_objects.capture(value))
+    except TypeError as error:
+        raise refused(
+            f"a {type(value).__name__} in state= cannot be saved: {error}",
+            hint="give it the methods state_dict() and load_state_dict()",
+        ) from error
+
+
+def epochs(count: int, state: Iterable[Any] = ()) -> Iterable[int]:
+    """Returns the epoch numbers, like `range(count)`. After a restart, they begin at the checkpoint.
+
+    Call this after joining. The model, its PyTorch optimizers and schedulers, the global random number
+    generators and the position of the loader are restored automatically.
+
+    Args:
+        count: The number of epochs.
+        state: Other objects that the loop changes, which are saved with each checkpoint and restored in
+            place. They can be dicts, lists, arrays, random number generators, objects with `state_dict` and
+            `load_state_dict`, or objects whose attributes are of these kinds.
+
+    Returns:
+        An iterable of integers. It ends early if the run reaches `--target`.
+
+    Raises:
+        Refused: If an object in `state` cannot be saved, or if the loop is nested in another such loop.
+
+    Example:
+        best = {"loss": math.inf}
+        for epoch in windlass.epochs(10, state=[best]):
+            train_one_epoch()
+            best["loss"] = min(best["loss"], validate())
+    """
+    return _Range(count, state, counts_steps=False)
+
+
+def steps(count: int, state: Iterable[Any] = ()) -> Iterable[int]:
+    """Returns the step numbers, like `range(count)`. After a restart, they begin at the checkpoint.
+
+    Use this in place of `epochs` if each iteration of your loop takes one optimizer step.
+
+    Args:
+        count: The number of steps.
+        state: Other objects that the loop changes, as for `epochs`.
+
+    Returns:
+        An iterable of integers. It ends early if the run reaches `--target`.
+
+    Raises:
+        Refused: If an object in `state` cannot be saved, or if the loop is nested in another such loop.
+
+    Example:
+        for step in windlass.steps(10_000):
+            train_step(sample_batch())
+    """
+    return _Range(count, state, counts_steps=True)

@@ -1,0 +1,79 @@
+"""Defines what the strategies need to know about a worker's copy of the model."""
+
+import abc
+import enum
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Any
+
+from numpy.typing import NDArray
+
+Named = dict[str, NDArray[Any]]
+
+
+class Kind(enum.Enum):
+    """How a tensor is kept consistent between workers."""
+
+    PARAMETER = enum.auto()
+    # A floating-point parameter that is not trained at the moment.
+    FROZEN = enum.auto()
+    # A floating-point buffer. It is averaged, and never passes through a server optimizer.
+    STATISTIC = enum.auto()
+    # Integers, random keys and masks. All workers start with those of rank 0.
+    EXACT = enum.auto()
+
+
+class Replica(abc.ABC):
+    """A framework's model, as named NumPy arrays. Tensors are looked up on every call."""
+
+    # Whether some tensors have less precision than float32, so that `write` rounds.
+    rounds_parameters = False
+    # Whether the script keeps its own arrays, and sees what `write` has written only at the end of a step.
+    is_copy = False
+
+    @abc.abstractmethod
+    def kinds(self) -> dict[str, Kind]:
+        """Returns the name and the current kind of every tensor, in the same order on all workers."""
+
+    @abc.abstractmethod
+    def read(self, names: Collection[str]) -> Named:
+        """Returns these tensors in this order, possibly without a copy. bfloat16 becomes float32."""
+
+    @abc.abstractmethod
+    def write(self, arrays: Mapping[str, NDArray[Any]]) -> None:
+        """Copies the arrays into the tensors of these names, which keep their dtypes."""
+
+    def wait_for_steps(self) -> None:  # noqa: B027, optional
+        """Waits for steps that run asynchronously, so that their collectives precede the script's next one."""
+
+    def read_all(self) -> Named:
+        """Returns every tensor."""
+        return self.read(self.kinds())
+
+    def state_dict(self) -> Named:
+        """Returns the contents of the model file."""
+        return self.read_all()
+
+    def shared_state(self) -> Any:
+        """Returns what a restart needs besides the tensors, such as optimizer state, for `_tree.dumps`.
+
+        When gradients are averaged, this is the same on all workers, and only one copy is saved.
+        """
+        return None
+
+    def load_shared_state(self, state: Any, missed_steps: int) -> None:  # noqa: B027, optional
+        """Restores `shared_state`, which was captured `missed_steps` steps before the position resumed at.
+
+        Raises:
+            TypeError: If the state does not fit the script's objects.
+        """
+
+    def own_state(self) -> Any:
+        """Like `shared_state`, for what differs between workers. Global generators are saved anyway."""
+        return None
+
+    def load_own_state(self, state: Any) -> None:  # noqa: B027, optional
+        """Restores `own_state`. This is skipped if the number of workers has changed."""
+
+    def load_released_state(self, file: Path, steps: int) -> None:  # noqa: B027, optional
+        """Resumes after this many steps of a run of plan format 3, whose optimizer state is in `file`."""

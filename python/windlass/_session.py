@@ -1,0 +1,212 @@
+"""Holds a script's connection to its run, from its first training until it exits."""
+
+import atexit
+import contextlib
+import os
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from . import _exit, _model_file, _partition, _random, _tree
+from ._connection import Connection, ServerOptimizer
+from ._errors import refused
+from ._launcher import Launcher, launcher
+from ._layout import Flat
+from ._replica import Replica
+from ._strategies import Average, Gradients, Skipped, Strategy, Updates
+from ._strategies.checkpoint import FINAL_STATE_FILE
+from ._variables import Variables
+from ._windlass import WindlassError
+
+_STRATEGIES: dict[str, type[Strategy]] = {"average": Average, "updates": Updates, "gradients": Gradients}
+
+# Joins the run on behalf of an unmodified script, if that has built its model.
+join_automatically: Callable[[], None] | None = None
+# Whether this process belongs to a `torchrun` job that acts as one worker.
+has_local_group = False
+_connection: Connection | None = None
+_latest: Strategy | None = None
+
+
+def latest() -> Strategy | None:
+    """Returns the strategy of the latest training, which may be finished."""
+    return _latest
+
+
+def current() -> Strategy | None:
+    """Returns the strategy of the training in progress."""
+    return None if _latest is None or _latest.is_finished else _latest
+
+
+def check_single_process(function: str) -> None:
+    """Raises `Refused` if this worker has several processes, which `function` would not keep in step."""
+    if has_local_group:
+        raise refused(
+            f"windlass.{function}() cannot be used in a worker that consists of several processes",
+            hint="use range() and torch.distributed instead",
+        )
+
+
+def join_if_possible() -> Strategy | None:
+    """Like `current`, but first lets an unmodified script join."""
+    if join_automatically is not None:
+        join_automatically()
+    return current()
+
+
+def begin(
+    replica: Replica,
+    share: str,
+    *,
+    examples: int = 0,
+    own_examples: int = 0,
+    evaluate: Callable[[], Any] | None = None,
+    optimizer: ServerOptimizer | None = None,
+    resume: bool = True,
+) -> Strategy:
+    """Begins a training, and gives the replica the run's tensors. The previous training is finished first.
+
+    The script must be running under the launcher. In the evaluator process, this does not return.
+
+    Args:
+        replica: This worker's model.
+        share: The strategy, from `_strategies.choose`.
+        examples: The examples in one epoch of all workers, or 0 if unknown.
+        own_examples: In federated modes, the examples after which this worker's round ends. It is 0 if
+            the adapter calls `Strategy.end_epoch`.
+        evaluate: Evaluates the replica, after the parameters to evaluate have been written into it.
+        optimizer: What the servers run, if `share` is "gradients".
+        resume: Whether completed work is skipped after a restart.
+    """
+    global _connection, _latest
+    if (previous := current()) is not None:
+        previous.finish()
+    starting_digest = _tree.digest(replica.read_all().values())
+    if _connection is None:
+        _connection = _connect(replica, share, examples, evaluate, optimizer)
+    elif (share, optimizer) != (_connection.share, _connection.optimizer):
+        raise refused(
+            "a later training needs another strategy, or another optimizer on the servers, than the first",
+            hint='pass share="updates" to every join()',
+        )
+    training = 0 if _latest is None else _latest.progress.training + 1
+    kind = _STRATEGIES[share]
+    if training == 0:
+        kind.load_restart_point(_connection, starting_digest, resume)
+    is_skipped = _connection.is_stopped or training < _connection.resumed_training
+    _latest = (Skipped if is_skipped else kind)(_connection, replica, training)
+    _latest.epoch_examples = own_examples
+    _latest.start()
+    return _latest
+
+
+def _connect(
+    replica: Replica,
+    share: str,
+    examples: int,
+    evaluate: Callable[[], Any] | None,
+    optimizer: ServerOptimizer | None,
+) -> Connection:
+    link = launcher()
+    assert link is not None
+    variables = Variables(replica, share, link.is_released_format)
+    if link.init_from is not None:
+        _model_file.load_into(replica, Path(link.init_from), variables.names)
+    values = variables.pack(replica, variables.empty())
+    if link.is_evaluator:
+        _serve_evaluations(link, replica, variables, values, evaluate)
+    state = {"tensors": variables.remainder(replica), "init_from": link.init_from}
+    final_state = link.directory / FINAL_STATE_FILE
+    if link.extends and final_state.exists():
+        state = _tree.loads(final_state.read_bytes()) | {"tensors": state["tensors"]}
+    options: dict[str, Any] = {"share": share, "examples": examples, "evaluates": evaluate is not None}
+    if optimizer is not None:
+        options["optimizer"] = optimizer.spec
+    if share != "average":
+        options["updates"] = _update_rules(variables, optimizer)
+    untrained = "" if share == "average" else variables.omitted_digest(replica)
+    client = link.join(variables.declared, values, untrained, _tree.dumps(state), **options)
+    _exit.on_error = _start_over_if_skipping
+    atexit.register(_leave, os.getpid())
+    return Connection(link, client, variables, share, optimizer)
+
+
+def _update_rules(variables: Variables, optimizer: ServerOptimizer | None) -> list[dict[str, Any]]:
+    """Returns how the servers update each variable, or nothing if they update all in the same way."""
+    settings = {} if optimizer is None else optimizer.settings
+    rules = [
+        {"by": "change"}
+        if name in variables.statistics
+        else {"by": "optimizer", **settings.get(name, {"rate": 1.0})}
+        for name in variables.names
+    ]
+    return [] if not variables.statistics and all(rule == rules[0] for rule in rules) else rules
+
+
+def _serve_evaluations(
+    link: Launcher, replica: Replica, variables: Variables, values: Flat, evaluate: Callable[[], Any] | None
+) -> None:
+    if evaluate is None:
+        raise refused(
+            "only some processes passed evaluate= to join()", hint="pass it on every rank or on none"
+        )
+
+    def evaluate_snapshot(flat: Flat) -> Any:
+        replica.write(variables.views(flat.copy()))
+        return evaluate()
+
+    link.serve_evaluations(variables.declared, values, evaluate_snapshot)
+
+
+def _start_over_if_skipping(error: str) -> None:
+    """Skipped epochs are empty, which scripts do not expect: a mean loss, for example, divides by zero."""
+    if _connection is not None and _connection.is_skipping:
+        _connection.start_over(f"the script failed while it skipped completed work ({error})")
+
+
+def _leave(process: int) -> None:
+    """Finishes the last training and leaves the run. The other workers wait until this has happened."""
+    connection = _connection
+    # Without its launcher, a worker leaves like any failed node. Aborting would end the run for the others.
+    if connection is None or os.getpid() != process or connection.launcher.is_gone or connection.has_left:
+        return
+    try:
+        if (strategy := current()) is not None and _exit.failure is not None:
+            return connection.abort(_exit.failure)
+        if strategy is not None:
+            strategy.finish()
+        _start_over_if_skipping("it exited")
+        if connection.launcher.partition not in ("iid", "own") and not _partition.is_applied:
+            raise refused(
+                f"`--partition {connection.launcher.partition}` had no effect on this script",
+                hint="partition the data with windlass.shard(), or pass a DataLoader to join()",
+            )
+        connection.leave()
+    except WindlassError as error:
+        print(f"error: {error}", file=sys.stderr)
+        with contextlib.suppress(WindlassError):
+            connection.abort(str(error))
+
+
+def log(**metrics: float) -> None:
+    """Reports custom metrics to `windlass top`, TensorBoard (as `train/NAME`) and the run's `events.jsonl`.
+
+    This does nothing without the launcher, before the script has joined, or after it has finished.
+
+    Args:
+        **metrics: Numbers by name.
+
+    Raises:
+        RunEnded: If the run has failed or the servers cannot be reached.
+
+    Example:
+        windlass.log(reward=12.5, grad_norm=0.3)
+    """
+    if (strategy := current()) is not None:
+        strategy.replica.wait_for_steps()
+        strategy.log({name: float(value) for name, value in metrics.items()})
+
+
+_random.seed_unseeded_builtins()
+_random.seed_unseeded_torch()

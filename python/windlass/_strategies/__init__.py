@@ -1,0 +1,10 @@
+"""The ways in which workers combine what they learn, one class for each value of `share=`."""
+
+from .average import Average
+from .base import Strategy
+from .choice import choose
+from .gradients import Gradients
+from .skipped import Skipped
+from .updates import Updates
+
+__all__ = ["Average", "Gradients", "Skipped", "Strategy", "Updates", "choose"]

@@ -1,0 +1,199 @@
+"""The strategy "average": workers average their gradients, and each runs the script's own optimizers."""
+
+import math
+import struct
+import zlib
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from .. import _exit, _random, _tree
+from .._connection import Connection
+from .._errors import refused, warn
+from .._layout import Flat
+from .._progress import Loop, Place
+from .._replica import Replica
+from . import checkpoint, drift
+from .base import Strategy, is_finite
+from .peers import CHECKPOINT, EVALUATE, STOP, Peers
+from .statistics import Statistics
+
+# What each worker sends with its gradients: whether it had a real batch, whether it has loaded weights, a
+# hash of its optimizer settings, and a hash of its first gradient.
+_HEADER = struct.Struct("<??II")
+
+
+class Average(Strategy):
+    """All replicas take the same steps. The leader publishes its own when the servers need a copy."""
+
+    averages = True
+    load_restart_point = staticmethod(checkpoint.load)
+
+    def __init__(self, connection: Connection, replica: Replica, training: int) -> None:
+        super().__init__(connection, replica, training)
+        self.peers = Peers(connection)
+        self._checkpoints = checkpoint.Checkpoints(self, self.peers)
+        self._mean = np.empty(0, np.float32)
+        self._exchanges = 0
+        self._begins_step = True
+        # Whether the script has gradients that a restart would lose.
+        self._is_in_step = False
+        self._has_seen_nan = False
+
+    def start(self) -> None:
+        if self.progress.training > self.connection.resumed_training:
+            self.client.begin_training(self.progress.training)
+        if self.progress.training == 0:
+            self._checkpoints.load_initial_model()
+        self.peers.copy_model(self.replica)
+        self._checkpoints.after_join()
+        _random.diverge(self.launcher.rank)
+
+    def _prepare(self) -> None:
+        self.peers.copy_model(self.replica)
+        self.has_loaded_weights = False
+        self._statistics = Statistics(self.client, self.peers, self.replica)
+        self._checkpoints.before_training()
+
+    def before_step(self) -> None:
+        super().before_step()
+        self._is_in_step = True
+
+    def average_gradients(
+        self,
+        gradients: Sequence[Flat],
+        weight: float,
+        examples: int,
+        loss: float | None = None,
+        settings: bytes = b"",
+        note: bytes = b"",
+    ) -> tuple[Flat, list[bytes]]:
+        """Returns the weighted mean of the gradients, end to end, and the notes of the workers with weight.
+
+        The next call overwrites the result.
+
+        Args:
+            gradients: Flat, contiguous arrays.
+            weight: The size of the batch, or 0 for a filler.
+            examples: The examples that no earlier call has counted.
+            loss: The training loss, for progress reports.
+            settings: What must be equal on all workers, such as the learning rates.
+            note: Anything small that the adapter wants to tell the other workers.
+        """
+        self.before_step()
+        size = sum(len(gradient) for gradient in gradients)
+        if len(self._mean) != size:
+            self._mean = np.empty(size, np.float32)
+        first = _hash_unless_zero(gradients) if self._exchanges == 0 else 0
+        header = _HEADER.pack(weight > 0, self.has_loaded_weights, zlib.crc32(settings), first)
+        is_counted = not (self.is_over or self._checkpoints.is_repeating)
+        work = (examples, math.nan if loss is None else loss, self._begins_step) if is_counted else None
+        result = self.client.reduce(
+            gradients, self._mean, weight, "averaging gradients", header + note, True, work
+        )
+        messages = self.peers.receive(result)
+        self._check_headers({rank: _HEADER.unpack_from(message) for rank, message in messages.items()})
+        self._exchanges, self._begins_step, _exit.failure = self._exchanges + 1, False, None
+        self._has_seen_nan |= not is_finite(self._mean)
+        return self._mean, [message[_HEADER.size :] for message in messages.values() if message[0]]
+
+    def _check_headers(self, headers: dict[int, tuple[Any, ...]]) -> None:
+        _, has_loaded, settings, first_gradients = zip(*headers.values(), strict=True)
+        if len(set(settings)) > 1:
+            ranks = list(headers)
+            other = next(rank for rank, own in zip(ranks, settings, strict=True) if own != settings[0])
+            raise refused(f"workers {ranks[0]} and {other} have different learning rates", hint=drift.HINT)
+        if len(headers) > 1 and first_gradients[0] and len(set(first_gradients)) == 1:
+            warn(
+                "all workers computed the same first gradient, so they seem to train on the same data",
+                hint="pass the loader to join(), or partition the data with windlass.shard()",
+            )
+        if any(has_loaded) and self._adopt_loaded_weights():
+            warn(
+                "the workers loaded different weights; rank 0's are used, but one gradient came from the "
+                "others",
+                hint="load the same weights on every worker, or load them between two epochs",
+            )
+
+    def _adopt_loaded_weights(self) -> bool:
+        self.has_loaded_weights = False
+        return self.peers.copy_model(self.replica)
+
+    def average_statistics(self, weight: float) -> None:
+        """Averages the buffers that the latest batch has changed. `weight` is 0 for a filler."""
+        self.prepare()
+        self._statistics.average(weight)
+
+    def _after_step(self, examples: int, loss: float | None) -> None:
+        self._begins_step, self._is_in_step, self.has_loaded_weights = True, False, False
+        if self._has_seen_nan:
+            # A gradient scaler skips such a step.
+            self._has_seen_nan = False
+            self.check_finite()
+        if self._checkpoints.is_repeating:
+            return
+        signals = self.peers.signals
+        if signals & CHECKPOINT and not self.progress.is_tracked:
+            self._save_checkpoint(None)
+        elif signals & EVALUATE and self.peers.is_leader and self.fits_servers():
+            self.client.publish(self.variables.pack(self.replica, self.connection.values))
+        self.peers.signals &= ~EVALUATE
+        if signals & STOP:
+            self._stop()
+
+    def safe_point(self, place: Place) -> None:
+        is_possible = self.progress.target is None and not self._checkpoints.is_repeating and not self.is_over
+        if self.peers.signals & CHECKPOINT and is_possible and self._exchanges and not self._is_in_step:
+            self._save_checkpoint(place)
+
+    def _save_checkpoint(self, place: Place | None) -> None:
+        if len(self.peers.ranks) == self.launcher.size:
+            self._checkpoints.save(place)
+        self.peers.signals &= ~CHECKPOINT
+
+    def end_iteration(self, loop: Loop) -> None:
+        if not loop.counts_steps:
+            # A worker with fewer batches fails here, rather than running ahead into the next epoch.
+            activity = "at the end of an epoch (all workers must take the same number of steps)"
+            self.peers.receive(self.client.gather(b"", activity))
+
+    def gather_numbers(self, number: int, activity: str) -> list[int]:
+        message = struct.pack("<q?", number, self.has_loaded_weights)
+        messages = self.peers.receive(self.client.gather(message, activity))
+        numbers, has_loaded = zip(
+            *(struct.unpack("<q?", message) for message in messages.values()), strict=True
+        )
+        if any(has_loaded):
+            self._adopt_loaded_weights()
+        return list(numbers)
+
+    def broadcast(self, make: Callable[[], Any], activity: str) -> Any:
+        """Returns what `make` returns on the leader."""
+        self.gather_numbers(0, activity)
+        return self.peers.broadcast(make, activity)
+
+    def mean(self, value: NDArray[np.float64], weight: float, key: str) -> NDArray[np.float64]:
+        return self.peers.mean(value, weight)
+
+    def _finish(self) -> None:
+        self.client.finish_training(self.progress.training)
+        own = (self._exchanges, self.has_loaded_weights, drift.fingerprint(self.replica))
+        self.check_finite()
+        found = self.peers.gather(own, "finishing its training")
+        # Workers that had fewer steps lack the last ones.
+        most = max(exchanges for exchanges, _, _ in found.values())
+        complete = {rank: rest for rank, (exchanges, *rest) in found.items() if exchanges == most}
+        if not any(has_loaded for has_loaded, _ in complete.values()):
+            drift.check({rank: fingerprint for rank, (_, fingerprint) in complete.items()})
+        self.peers.copy_model(self.replica, 0 if found[0][1] else min(complete))
+        _random.restore(self.peers.broadcast(_random.capture, "finishing its training"))
+        self._checkpoints.save(Place.FINISH)
+        self._record_result()
+
+
+def _hash_unless_zero(gradients: Sequence[Flat]) -> int:
+    if not any(gradient.any() for gradient in gradients):
+        return 0
+    return zlib.crc32(_tree.digest(gradients).encode())

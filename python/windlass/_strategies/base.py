@@ -1,0 +1,220 @@
+"""Defines what the framework adapters ask of every strategy."""
+
+import abc
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from .. import _model_file, _random, _tree
+from .._connection import Connection
+from .._errors import refused
+from .._layout import Flat, FlatLayout
+from .._progress import Loop, Place, Progress
+from .._replica import Kind, Named, Replica
+
+# The complete final model, which the launcher puts in place of the servers' variables.
+_STATE_DICT_FILE = "state_dict.safetensors"
+# Exists if the servers' variables belong to another model than the final one.
+_OTHER_MODEL_FILE = "other-model"
+# Checkpoints include the results of earlier trainings, up to this size in total.
+_HISTORY_BYTES_MAX = 1 << 30
+
+
+class Strategy(abc.ABC):
+    """One training of one model, from `join` to `finish`."""
+
+    # Whether the adapter must average gradients with `Average.average_gradients`.
+    averages = False
+
+    def __init__(self, connection: Connection, replica: Replica, training: int) -> None:
+        self.connection, self.replica, self.progress = connection, replica, Progress(training)
+        self.launcher, self.client, self.variables = (
+            connection.launcher,
+            connection.client,
+            connection.variables,
+        )
+        # In federated modes, the examples after which a round ends; 0 if the adapter calls `end_epoch`.
+        self.epoch_examples = 0
+        self.is_finished = False
+        # Whether the script has loaded weights that the other workers do not know about yet.
+        self.has_loaded_weights = False
+        self._is_prepared = False
+        # The result of a run that has stopped at its target. The script's further steps are undone.
+        self._stopped_at: Named | None = None
+
+    @classmethod  # noqa: B027, optional
+    def load_restart_point(cls, connection: Connection, starting_digest: str, resume: bool) -> None:
+        """Finds out where a script continues, given the digest of its weights at its first `join`."""
+
+    @abc.abstractmethod
+    def start(self) -> None:
+        """Gives the replica the run's tensors."""
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the run has reached its target, so that the script should leave its loops."""
+        return self.connection.is_stopped
+
+    def prepare(self) -> None:
+        """Completes the setup. Call this before the first batch is loaded; further calls do nothing."""
+        if not self._is_prepared:
+            self._is_prepared = True
+            self._prepare()
+
+    def _prepare(self) -> None:  # noqa: B027, optional
+        """Reacts to what the script has done to its model since `start`."""
+
+    def weights_loaded(self) -> None:
+        """Records that the script has loaded weights, which replace those of the run."""
+        self.has_loaded_weights = True
+
+    def before_step(self) -> None:
+        """Call this before an optimizer changes the replica."""
+        self.prepare()
+        self.progress.mark_trained()
+
+    def after_step(self, examples: int, loss: float | None = None) -> None:
+        """Call this after an optimizer has changed the replica, with the examples since the last call."""
+        if self._stopped_at is not None:
+            self.replica.write(self._stopped_at)
+            return
+        self.progress.steps += 1
+        self._after_step(examples, loss)
+
+    @abc.abstractmethod
+    def _after_step(self, examples: int, loss: float | None) -> None: ...
+
+    def end_epoch(self) -> None:  # noqa: B027, optional
+        """Call this after an epoch's last step. In federated modes, it ends the round."""
+
+    def safe_point(self, place: Place) -> None:  # noqa: B027, optional
+        """Call this where the script could resume, at the same points on all workers. It may save state."""
+
+    def begin_iteration(self, loop: Loop) -> None:
+        """Called before a `windlass.epochs` or `windlass.steps` loop yields."""
+        self.progress.begin_iteration(loop)
+        self.safe_point(Place.LOOP)
+
+    def end_iteration(self, loop: Loop) -> None:
+        """Called after the body of such a loop."""
+        if not loop.counts_steps and not self.is_over:
+            loop.earlier_epochs = self.progress.position(Place.LOOP).epochs
+            self.end_epoch()
+
+    def gather_numbers(self, number: int, activity: str) -> list[int]:
+        """Returns this number of every worker that takes the same steps as this one."""
+        return [number]
+
+    @abc.abstractmethod
+    def mean(self, value: NDArray[np.float64], weight: float, key: str) -> NDArray[np.float64]:
+        """Returns the weighted mean over all workers. `key` tells different metrics apart."""
+
+    def log(self, metrics: dict[str, float]) -> None:
+        """Reports custom metrics."""
+        if not self.is_over and self.progress.target is None:
+            self.client.log(metrics)
+
+    def finish(self) -> None:
+        """Waits for all workers, and gives the replica the final tensors. Further calls do nothing."""
+        if not self.is_finished:
+            self.prepare()
+            self.progress.reach_finish()
+            if self._stopped_at is not None and not self.has_loaded_weights:
+                self.replica.write(self._stopped_at)
+            self._finish()
+            self.is_finished = True
+
+    @abc.abstractmethod
+    def _finish(self) -> None: ...
+
+    def _stop(self) -> None:
+        """Ends the training at the current parameters, because the run has reached its target."""
+        self.connection.is_stopped = True
+        self._stopped_at = {name: array.copy() for name, array in self.replica.read_all().items()}
+
+    def fits_servers(self) -> bool:
+        """Whether the servers have a variable of the right shape for each parameter and statistic."""
+        kinds = self.replica.kinds()
+        needed = self.replica.read(
+            [n for n, kind in kinds.items() if kind in (Kind.PARAMETER, Kind.STATISTIC)]
+        )
+        stored = set(self.variables.names)
+        if not {name for name, array in needed.items() if array.size} <= stored <= kinds.keys():
+            return False
+        return (
+            FlatLayout(self.replica.read(self.variables.names).values()).shapes
+            == self.variables.layout.shapes
+        )
+
+    def check_finite(self) -> None:
+        """Fails the run if a parameter or a statistic is NaN or infinite."""
+        names = [
+            name for name, kind in self.replica.kinds().items() if kind in (Kind.PARAMETER, Kind.STATISTIC)
+        ]
+        for name, array in self.replica.read(names).items():
+            if not is_finite(array):
+                self.connection.diverge(f"{name} is not finite after step {self.progress.steps}")
+
+    def _record_result(self) -> None:
+        """Remembers the training for restarts, and saves its model if the servers lack part of it."""
+        tensors = {n: a for n, a in self.replica.read_all().items() if n not in self.variables.omitted}
+        size = sum(array.nbytes for array in tensors.values())
+        has_room = (
+            size + sum(len(entry["tensors"]) for entry in self.connection.history) <= _HISTORY_BYTES_MAX
+        )
+        self.connection.history.append(
+            {
+                "position": tuple(self.progress.position(Place.FINISH)),
+                "progress": self.dump_progress(),
+                "random": _random.capture(),
+                "tensors": _tree.dumps(tensors) if has_room else b"",
+            }
+        )
+        if self.launcher.rank == 0:
+            self._save_model()
+
+    def dump_progress(self) -> bytes:
+        """Serializes `Progress.capture`."""
+        try:
+            return _tree.dumps(self.progress.capture())
+        except TypeError as error:
+            raise refused(
+                f"the objects in state= cannot be saved: {error}",
+                hint="give them the methods state_dict() and load_state_dict()",
+            ) from error
+
+    def _save_model(self) -> None:
+        directory, state_dict, fits = self.launcher.directory, self.replica.state_dict(), self.fits_servers()
+        is_stored = state_dict.keys() == self.variables.places.keys()
+        if fits and is_stored and all(array.dtype == np.float32 for array in state_dict.values()):
+            (directory / _STATE_DICT_FILE).unlink(missing_ok=True)
+        else:
+            _model_file.write(directory / _STATE_DICT_FILE, state_dict)
+        if fits:
+            (directory / _OTHER_MODEL_FILE).unlink(missing_ok=True)
+        else:
+            (directory / _OTHER_MODEL_FILE).touch()
+
+
+def is_finite(array: Flat | NDArray[Any]) -> bool:
+    """Whether no element is NaN or infinite. The sum is faster than a test of each, but can overflow."""
+    with np.errstate(all="ignore"):
+        return bool(np.isfinite(array.sum()) or np.isfinite(array).all())
+
+
+def weighted_mean(messages: list[bytes], like: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Returns the mean of the arrays that `weighted` has encoded, summed in order."""
+    rows = [np.frombuffer(message, np.float64) for message in messages]
+    if any(len(row) != like.size + 1 for row in rows):
+        raise refused("the workers passed different shapes to windlass.mean()", hint="pass the same shape")
+    rows = [row for row in rows if row[0]]
+    if len(rows) < 2:
+        return rows[0][1:].reshape(like.shape).copy() if rows else np.full(like.shape, np.nan)
+    total = sum(row[0] * row[1:] for row in rows) / sum(row[0] for row in rows)
+    return np.asarray(total, np.float64).reshape(like.shape)
+
+
+def weighted(value: NDArray[np.float64], weight: float) -> bytes:
+    """Encodes a contribution to `weighted_mean`."""
+    return np.float64(weight).tobytes() + value.tobytes()

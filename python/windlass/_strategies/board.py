@@ -1,0 +1,64 @@
+"""Exchanges small values through the coordinator, among workers that may restart independently."""
+
+import struct
+import time
+from collections import Counter
+
+import numpy as np
+from numpy.typing import NDArray
+
+from .._connection import Connection
+from .._errors import warn
+from .base import weighted, weighted_mean
+
+# A value is stamped with the training, the run's step, and the number of earlier values since that step.
+_STAMP = struct.Struct(">QQQ")
+_POLL_SECONDS = 0.005
+# Workers that push together get the same mean, unless one is this much later than the others.
+_WAIT_SECONDS = 30
+
+
+class Board:
+    """Each worker's latest values by key."""
+
+    def __init__(self, connection: Connection, may_wait: bool = True) -> None:
+        self._client, self._waits = connection.client, may_wait and connection.launcher.is_lockstep
+        self._time = (0, 0)
+        self._calls: Counter[str] = Counter()
+
+    def mean(
+        self, value: NDArray[np.float64], weight: float, key: str, now: tuple[int, int]
+    ) -> NDArray[np.float64]:
+        """Returns the weighted mean of the workers' values. `now` is the training and the step."""
+        if now != self._time:
+            self._time, self._calls = now, Counter()
+        stamp = _STAMP.pack(*now, self._calls[key])
+        # With two slots, a fast worker does not overwrite a value that a slow one has yet to read.
+        slot = f"{key}:{self._calls[key] % 2 if self._waits else 0}"
+        self._calls[key] += 1
+        deadline = time.monotonic() + _WAIT_SECONDS
+        while True:
+            posted = [
+                found
+                for found in self._client.post(slot, stamp + weighted(value, weight))
+                if found is not None
+            ]
+            if not self._waits or all(found[: _STAMP.size] >= stamp for found in posted):
+                return weighted_mean([found[_STAMP.size :] for found in posted if found], value)
+            if time.monotonic() > deadline:
+                self._waits = False
+                warn(
+                    f"windlass.mean() waited {_WAIT_SECONDS} s for other workers, and from now on uses their "
+                    "latest values",
+                    hint="make the same calls on every worker, right after a synchronization",
+                )
+            time.sleep(_POLL_SECONDS)
+
+    def announce(self, key: str, value: bytes) -> bytes:
+        """Posts a value, and returns that of rank 0, or b"" if it has none."""
+        return self._client.post(key, value)[0] or b""
+
+    def wait_while(self, key: str, value: bytes) -> None:
+        """Waits until rank 0 has replaced this value, or is gone."""
+        while self.announce(key, b"") == value:
+            time.sleep(_POLL_SECONDS)

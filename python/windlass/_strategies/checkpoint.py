@@ -1,0 +1,175 @@
+"""Saves and restores the scripts' state with the checkpoints of a run that averages gradients."""
+
+import contextlib
+import zlib
+from pathlib import Path
+from typing import Any
+
+from .. import _model_file, _random, _tree
+from .._connection import Connection
+from .._errors import note, warn
+from .._files import write_atomically
+from .._progress import Place, Position, Target
+from . import drift
+from .base import Strategy
+from .peers import Peers
+
+# The position at the end of the last training, from which a finished run can be extended.
+FINAL_STATE_FILE = "final.state"
+_OWN_CHECKPOINT = "the script has loaded its own checkpoint, so no work is skipped"
+
+
+def load(connection: Connection, starting_digest: str, resume: bool) -> None:
+    """Reads the servers' state, and agrees with the other workers on whether the script skips to it."""
+    launcher = connection.launcher
+    saved = _tree.loads(connection.client.fetch(connection.values))
+    found = Peers(connection).gather((launcher.starts_over, starting_digest), "joining the run")
+    digest = found[0][1]
+    # The digests are those of the script's weights at its first start, at join and before the first step.
+    connection.restart_point = {"init_from": saved.get("init_from"), "digests": [digest]}
+    if "position" not in saved:
+        return
+    if not resume or saved["digests"][0] != digest:
+        note(_OWN_CHECKPOINT)
+    elif saved["position"] is None or any(starts_over for starts_over, _ in found.values()):
+        if saved["position"] is None:
+            warn(
+                "the checkpoint does not say where in the script it was taken, so training starts again from "
+                "its first step",
+                hint="to continue from the checkpoint, loop over windlass.epochs() or windlass.steps()",
+            )
+        connection.restart_point["repeats"] = saved["reached"]
+    else:
+        connection.restart_point |= {"saved": saved, "digests": saved["digests"]}
+        connection.history, connection.resumed_training = saved["history"], saved["position"][0]
+        connection.is_skipping = True
+
+
+class Checkpoints:
+    """The part of checkpoints that concerns one training."""
+
+    def __init__(self, strategy: Strategy, peers: Peers) -> None:
+        self._strategy, self._peers = strategy, peers
+        self._connection, self._replica, self._progress = (
+            strategy.connection,
+            strategy.replica,
+            strategy.progress,
+        )
+        self._point = strategy.connection.restart_point
+        self._saved: dict[str, Any] | None = self._point.pop("saved", None)
+        self._joined_digest = ""
+
+    @property
+    def is_repeating(self) -> bool:
+        """Whether the script has started over, and has not yet caught up with the latest checkpoint."""
+        return (self._progress.training, self._progress.steps) < tuple(self._point.get("repeats", (0, 0)))
+
+    def load_initial_model(self) -> None:
+        """Loads `--init-from` again if a resumed run, which has no such flag, starts over."""
+        path, launcher = self._point["init_from"], self._connection.launcher
+        if "repeats" in self._point and path and launcher.init_from is None and self._peers.is_leader:
+            _model_file.load_into(self._replica, Path(path), self._connection.variables.names)
+
+    def after_join(self) -> None:
+        """Remembers the weights that all workers begin with."""
+        self._joined_digest = _tree.digest(self._replica.read_all().values())
+
+    def before_training(self) -> None:
+        """Starts skipping toward the checkpoint, unless the script has loaded its own since `join`."""
+        saved, digests = self._saved, self._point["digests"]
+        if self._progress.training == 0:
+            digest = _tree.digest(self._replica.read_all().values())
+            digest = "" if digest == self._joined_digest else digest
+            if saved is not None and digests[1:] != [digest]:
+                note(_OWN_CHECKPOINT)
+                saved, self._connection.is_skipping = None, False
+            digests[1:] = [digest]
+        self._saved = None
+        if saved is not None:
+            self._head_for(saved)
+
+    def _head_for(self, saved: dict[str, Any]) -> None:
+        launcher, variables = self._connection.launcher, self._connection.variables
+        is_same_size = len(saved["workers"]) == launcher.size
+        own = saved["workers"][launcher.rank if is_same_size else 0]
+        progress = _tree.loads(saved["progress"]) | own["progress"]
+        tensors = (variables.views(self._connection.values) if saved["fits"] else {}) | saved["tensors"]
+        shapes = {name: array.shape for name, array in self._replica.read_all().items()}
+        if any(shapes.get(name) != array.shape for name, array in tensors.items()):
+            self._connection.start_over("the script trains another model than before the restart")
+        self._replica.write(tensors)
+
+        def on_arrival() -> None:
+            self._replica.write(tensors)
+            if saved["shared"] is not None:
+                self._replica.load_shared_state(_tree.loads(saved["shared"]), 0)
+            _random.restore(own["random"])
+            if is_same_size:
+                self._replica.load_own_state(own["replica"])
+                self._connection.client.restore_residuals(own["residuals"])
+            else:
+                _random.diverge(launcher.rank)
+            self._connection.is_skipping = False
+
+        target = Target(Position(*saved["position"]), progress, on_arrival, self._connection.start_over)
+        self._progress.head_for(target)
+
+    def save(self, place: Place | None) -> None:
+        """Has the leader publish all workers' state. `place` is None if the script could not resume here."""
+        self._strategy.check_finite()
+        progress = self._strategy.dump_progress()
+        parts = _tree.loads(progress)
+        hashes = {key: zlib.crc32(_tree.dumps(part)) for key, part in parts.items()}
+        found = self._peers.gather((drift.fingerprint(self._replica), hashes), "saving a checkpoint")
+        if len(found) < self._connection.launcher.size:
+            return
+        if place != Place.FINISH:
+            drift.check({rank: fingerprint for rank, (fingerprint, _) in found.items()})
+        # Only what differs from rank 0 is saved for each worker.
+        differing = {key: part for key, part in parts.items() if hashes[key] != found[0][1][key]}
+        own = {
+            "progress": differing,
+            "random": _random.capture(),
+            "replica": self._replica.own_state(),
+            "residuals": self._connection.client.residuals(),
+        }
+        workers = self._peers.gather(own, "sending its state for a checkpoint", receiver=0)
+        if self._peers.is_leader:
+            self._publish(place, progress, list(workers.values()))
+
+    def _publish(self, place: Place | None, progress: bytes, workers: list[Any]) -> None:
+        connection, variables, fits = (
+            self._connection,
+            self._connection.variables,
+            self._strategy.fits_servers(),
+        )
+        state = {
+            "init_from": self._point["init_from"],
+            "digests": self._point["digests"],
+            "reached": (self._progress.training, self._progress.steps),
+            "position": None if place is None else tuple(self._progress.position(place)),
+            "progress": progress,
+            "history": connection.history,
+            "workers": workers,
+            "fits": fits,
+            "shared": None,
+        }
+        if place == Place.FINISH:
+            # The run is complete without this file.
+            with contextlib.suppress(OSError):
+                write_atomically(connection.launcher.directory / FINAL_STATE_FILE, _tree.dumps(state))
+        if fits:
+            variables.pack(self._replica, connection.values)
+        if place == Place.FINISH and (self.is_repeating or not connection.launcher.keeps_checkpoints):
+            return connection.client.publish(connection.values)
+        state["tensors"] = variables.remainder(self._replica) if fits else self._replica.read_all()
+        try:
+            state["shared"] = _tree.dumps(self._replica.shared_state())
+        except TypeError as error:
+            state["position"] = None
+            warn(
+                f"the optimizer's state cannot be saved ({error}), so a restart repeats the whole training",
+                hint="keep only tensors, numbers and containers in the state_dict() of optimizers and "
+                "schedulers",
+            )
+        connection.client.publish(connection.values, _tree.dumps(state))

@@ -1,0 +1,45 @@
+"""Chooses the strategy for a script's model and the launcher's flags."""
+
+from .._errors import refused
+from .._launcher import Launcher
+
+USE_UPDATES = 'pass share="updates" to join(), which runs the optimizer on each worker'
+
+
+def choose(
+    launcher: Launcher,
+    requested: str = "auto",
+    *,
+    average_obstacle: str | None,
+    gradients_obstacle: str | None,
+) -> str:
+    """Returns "average", "gradients" or "updates".
+
+    Args:
+        launcher: The connection to the launcher.
+        requested: The script's `share=`.
+        average_obstacle: Why the script cannot average its gradients, or None if it can.
+        gradients_obstacle: Why the servers cannot run the script's optimizer, or None if they can.
+
+    Raises:
+        Refused: If the requested strategy, or that of a run that resumes, is impossible.
+    """
+    if launcher.is_released_format:
+        average_obstacle = "the run began with another strategy"
+    elif launcher.averaging_obstacle is not None:
+        average_obstacle = f"the run uses {launcher.averaging_obstacle}"
+    if launcher.takes_local_steps or launcher.is_federated:
+        flag = "--sync-every" if launcher.takes_local_steps else f"--mode {launcher.mode}"
+        gradients_obstacle = f"with `{flag}`, workers send updates"
+    obstacles = {"average": average_obstacle, "gradients": gradients_obstacle, "updates": None}
+    if requested != "auto" and requested not in obstacles:
+        raise refused(
+            f"join() got share={requested!r}", hint='use "auto", "average", "gradients" or "updates"'
+        )
+    share = launcher.share if requested == "auto" else requested
+    if share is None:
+        return next(name for name, obstacle in obstacles.items() if obstacle is None)
+    if (obstacle := obstacles[share]) is not None:
+        hint = f'remove share="{share}" from join()' if requested == share else "start a new run"
+        raise refused(f'share="{share}" is not possible: {obstacle}', hint=hint)
+    return share

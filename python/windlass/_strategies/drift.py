@@ -1,0 +1,42 @@
+"""Detects replicas that no longer train the same model."""
+
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from .._errors import refused
+from .._replica import Kind, Replica
+
+HINT = (
+    "every worker must make the same changes to its model and optimizer; if a decision depends on a worker's "
+    "own loss or metric, average that with windlass.mean()"
+)
+# Different CPUs and GPUs may round an optimizer step differently.
+_TOLERANCE = 1e-5
+
+
+def fingerprint(replica: Replica) -> dict[str, NDArray[np.float64]]:
+    """Returns the sum and the norm of each parameter."""
+    names = [name for name, kind in replica.kinds().items() if kind is Kind.PARAMETER]
+    return {name: _summarize(array) for name, array in replica.read(names).items()}
+
+
+def _summarize(array: NDArray[Any]) -> NDArray[np.float64]:
+    flat = np.ascontiguousarray(array).reshape(-1)
+    flat = flat.view(flat.real.dtype)
+    squares = np.einsum("i,i", flat, flat, dtype=np.float64, casting="same_kind")
+    return np.array([flat.sum(dtype=np.float64), np.sqrt(squares), flat.size])
+
+
+def check(fingerprints: dict[int, dict[str, NDArray[np.float64]]]) -> None:
+    """Raises `Refused` if the parameters of two ranks differ."""
+    (first_rank, first), *others = fingerprints.items()
+    for rank, other in others:
+        for name, (total, norm, size) in first.items():
+            limits = _TOLERANCE * (norm + _TOLERANCE) * np.array([size**0.5, 1])
+            if name not in other or np.any(np.abs(other[name][:2] - (total, norm)) > limits):
+                raise refused(
+                    f"the parameter {name} has drifted apart between workers {first_rank} and {rank}",
+                    hint=HINT,
+                )

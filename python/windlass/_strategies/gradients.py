@@ -1,0 +1,97 @@
+"""The strategy "gradients": workers push their gradients, and the servers run the optimizer."""
+
+from collections.abc import Mapping
+
+import numpy as np
+
+from .._connection import Connection
+from .._errors import refused
+from .._layout import Flat, flatten
+from .._replica import Replica
+from .choice import USE_UPDATES
+from .pushing import Pushing
+
+
+class Gradients(Pushing):
+    """The adapter calls `push` in place of the script's optimizer."""
+
+    def __init__(self, connection: Connection, replica: Replica, training: int) -> None:
+        super().__init__(connection, replica, training)
+        self._parameters = [name for name in self.variables.names if name not in self.variables.statistics]
+        # The values that the replica was last given. Unlike `values`, they follow an assignment.
+        self._base = self.values
+        # Metrics that are held back while a push overlaps with a backward pass. None at all other times.
+        self._deferred_metrics: dict[str, float] | None = None
+
+    def load_pulled(self) -> None:
+        super().load_pulled()
+        self._base = self.values
+        if self.replica.rounds_parameters:
+            self._base = self.variables.pack(self.replica, self.variables.empty())
+
+    def _on_assignment(self) -> None:
+        self._base = self.variables.pack(self.replica, self.variables.empty())
+
+    def check_unedited(self) -> None:
+        """Raises `Refused` if the script has changed a parameter, which the next pull would undo."""
+        self._check_frozen(USE_UPDATES)
+        expected = self.variables.views(self._base)
+        for name, array in self.replica.read(self._parameters).items():
+            if not np.array_equal(array, expected[name]):
+                raise refused(
+                    f"the script changed {name} between two steps, but the servers run the optimizer",
+                    hint=USE_UPDATES,
+                )
+
+    def statistics_deltas(self) -> dict[str, Flat]:
+        """Returns how far each running statistic has fallen since the last pull."""
+        places = self.variables.places
+        return {
+            name: self._base[places[name]] - flatten(array)
+            for name, array in self.replica.read(self.variables.statistics).items()
+        }
+
+    def push_from(self, variable: int, gradient: Flat, examples: int, lr: float) -> None:
+        """Sends a flat gradient early, from `variable` onward. `push` with the same buffer completes it."""
+        if not self.is_over:
+            self._deferred_metrics = self._deferred_metrics or {}
+            self.client.push_from(variable, gradient, examples, lr)
+
+    def push(
+        self, gradients: Mapping[str, Flat] | Flat, examples: int, lr: float, loss: float | None
+    ) -> None:
+        """Takes a step with a flat gradient for each parameter, or with one array for all variables."""
+        if not self.is_over:
+            if isinstance(gradients, Mapping):
+                named = {**gradients, **self.statistics_deltas()}
+                self._pending = [named[name] for name in self.variables.names], lr
+            else:
+                self._pending = [gradients], lr
+        self.after_step(examples, loss)
+
+    def _after_step(self, examples: int, loss: float | None) -> None:
+        (pieces, lr), deferred = self._pending, self._deferred_metrics
+        self._pending, self._deferred_metrics = ([], lr), None
+        self._record_position()
+        self._push(pieces, examples, loss, lr)
+        self.load_pulled()
+        self._stop_if_asked()
+        if deferred:
+            self.log(deferred)
+
+    def log(self, metrics: dict[str, float]) -> None:
+        if self._deferred_metrics is None:
+            super().log(metrics)
+        else:
+            self._deferred_metrics |= metrics
+
+    def _push_remainder(self) -> None:
+        if self._deferred_metrics is not None:
+            error = refused(
+                "the last backward() was not followed by optimizer.step(), which overlap=True requires",
+                hint="call optimizer.step() after every backward(), or remove overlap=True",
+            )
+            self.connection.abort(str(error))
+            raise error
+        if not (self.has_loaded_weights or self.is_over):
+            self.check_unedited()

@@ -1,0 +1,284 @@
+"""What the strategies have in common in which the servers hold the model, and workers push to it."""
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from .. import _exit, _random, _tree
+from .._connection import Connection
+from .._errors import note, refused, warn
+from .._layout import Flat
+from .._progress import Place, Position, Target
+from .._replica import Kind, Replica
+from .base import Strategy, is_finite
+from .board import Board
+from .local_state import LocalState
+
+_EXAMPLES_PER_PUSH_MAX = 1 << 24
+# How PyTorch, Keras and Flax name a running variance.
+_VARIANCES = ("running_var", "moving_variance", "['var']")
+
+
+class Pushing(Strategy):
+    """A worker restarts on its own, and continues after its last push."""
+
+    def __init__(self, connection: Connection, replica: Replica, training: int) -> None:
+        super().__init__(connection, replica, training)
+        # The run's step as of the last pull.
+        self.step = 0
+        self.values = connection.values
+        self._point, self._board = connection.restart_point, Board(connection)
+        self._local: LocalState = self._point["files"]
+        # The variables that have not been trained so far. A lossy codec must not change them.
+        self._frozen = {name for name, kind in replica.kinds().items() if kind is Kind.FROZEN}
+        # Whether the script has been restarted, and has not taken a step since.
+        self._is_catching_up = False
+        self._snapshot_position = self._pushed_position = self.progress.position(Place.BATCH)
+
+    @classmethod
+    def load_restart_point(cls, connection: Connection, starting_digest: str, resume: bool) -> None:
+        files, training = LocalState(connection.launcher), connection.client.training()
+        own = files.load_snapshot(may_borrow=False)
+        has_own_checkpoint = not resume or own.get("digest", starting_digest) != starting_digest
+        if own and has_own_checkpoint:
+            note(
+                "the script has loaded its own checkpoint, so no work is skipped; it gets the run's "
+                "parameters"
+            )
+        skips = not (has_own_checkpoint or connection.launcher.starts_over)
+        if training and not skips:
+            raise refused(
+                "the restarted script cannot skip the trainings that the other workers have finished",
+                hint="loop over windlass.epochs() or windlass.steps() in each training",
+            )
+        snapshot = own or files.load_snapshot(may_borrow=True)
+        digest = own.get("digest", starting_digest)
+        connection.restart_point = {"files": files, "digest": digest, "skips": skips, "snapshot": snapshot}
+        connection.history, connection.resumed_training = snapshot.get("history", [])[:training], training
+        connection.is_skipping = training > 0
+
+    def start(self) -> None:
+        training = self.progress.training
+        if not self.fits_servers():
+            raise refused(
+                "a later training has other trainable tensors than the first, which "
+                f'share="{self.connection.share}" does not support',
+                hint='train it in a separate run, or use `--mode sync` with share="average"',
+            )
+        if training > self.connection.resumed_training:
+            if self.launcher.rank == 0:
+                self._assign(_tree.dumps({"tensors": self.variables.remainder(self.replica)}))
+            self.client.begin_training(training)
+        self._load_exact(with_state=True)
+        self._record_step(self.client.pull(self.values))
+        self.load_pulled()
+        self.connection.is_skipping = False
+        if training == self.connection.resumed_training:
+            self._resume()
+        _random.diverge(self.launcher.rank)
+        self._joined_digest = _tree.digest(self.replica.read(self.variables.names).values())
+
+    def _load_exact(self, with_state: bool) -> None:
+        exact = self.variables.empty()
+        state = self.client.fetch(exact)
+        self.replica.write(self.variables.views(exact))
+        if with_state and state:
+            tensors, kinds = _tree.loads(state)["tensors"], self.replica.kinds()
+            self.replica.write(
+                {n: a for n, a in tensors.items() if n in kinds and n not in self.variables.places}
+            )
+
+    def _resume(self) -> None:
+        snapshot, launcher = self._point.pop("snapshot"), self.launcher
+        position = self._local.load_position(self.step, launcher.is_lockstep)
+        # In fedavg, a new worker's first step is the first round that it is selected for.
+        has_started_before = position is not None or snapshot.get("rank") == launcher.rank
+        self._is_catching_up = self.step > 0 and (has_started_before or launcher.mode != "fedavg")
+        if not self._point["skips"]:
+            return
+        if position is not None and position.training == self.progress.training:
+            self._head_for(
+                position, snapshot if snapshot.get("position", [-1])[0] == position.training else {}
+            )
+        elif self.step and self.progress.training == 0 and launcher.mode != "fedavg":
+            # Without a record, assume one batch per optimizer step.
+            steps = self.step * (launcher.sync_every_steps or 1)
+            self.progress.batches_to_skip, steps = self._local.load_bookmark(self.step) or (steps, steps)
+            self.replica.load_released_state(self._local.released_optimizer_file, steps)
+
+    def _head_for(self, position: Position, snapshot: dict[str, Any]) -> None:
+        def on_arrival() -> None:
+            self.connection.is_skipping = False
+            if snapshot.get("shared") is not None:
+                missed = max(position.steps - Position(*snapshot["position"]).steps, 0)
+                self.replica.load_shared_state(snapshot["shared"], missed)
+            if snapshot.get("rank") == self.launcher.rank:
+                self.replica.load_own_state(snapshot["own"])
+                _random.restore(snapshot["random"])
+            self._catch_up()
+
+        saved = _tree.loads(snapshot["progress"]) | {"cursors": {}} if snapshot else None
+        self.connection.is_skipping = True
+        self.progress.head_for(Target(position, saved, on_arrival, self.connection.start_over))
+
+    def _catch_up(self) -> None:
+        """Undoes what a restarted script has loaded again, such as its pretrained weights."""
+        self._is_catching_up, self.has_loaded_weights = False, False
+        self.load_pulled()
+
+    def _prepare(self) -> None:
+        # Any edit before the first step counts as loading, because every worker makes the same one.
+        if _tree.digest(self.replica.read(self.variables.names).values()) != self._joined_digest:
+            self.has_loaded_weights = True
+        if self._is_catching_up:
+            self.has_loaded_weights = False
+            self.load_pulled()
+
+    def before_step(self) -> None:
+        super().before_step()
+        if self._is_catching_up and self.has_loaded_weights:
+            self._catch_up()
+        self._is_catching_up = False
+        self._assign_loaded_weights()
+
+    def _assign_loaded_weights(self) -> None:
+        if self.has_loaded_weights and not self.is_over and self.progress.target is None:
+            self.has_loaded_weights = False
+            self._on_assignment()
+            if self.launcher.rank == 0:
+                self._assign()
+
+    def _on_assignment(self) -> None:
+        """Makes the replica's current tensors those that the next push starts from."""
+
+    def _assign(self, state: bytes | None = None) -> None:
+        self.check_finite()
+        self.client.publish(self.variables.pack(self.replica, self.variables.empty()), state)
+
+    def load_pulled(self) -> None:
+        """Gives the replica the parameters of the last pull."""
+        self._load(self.values)
+
+    def _load(self, flat: Flat) -> None:
+        pulled = self.variables.views(flat, without=self._frozen)
+        for name in self.variables.statistics:
+            # The sum of several workers' stale changes can overshoot.
+            if name.endswith(_VARIANCES) and (pulled[name] < 0).any():
+                pulled[name] = np.where(pulled[name] < 0, self.replica.read([name])[name], pulled[name])
+        self.replica.write(pulled)
+
+    def _check_frozen(self, hint: str) -> None:
+        """Notices tensors that the script has unfrozen."""
+        kinds = self.replica.kinds() if self._frozen else {}
+        for name in [name for name in self._frozen if kinds[name] is Kind.PARAMETER]:
+            if name not in self.variables.places:
+                raise refused(f"{name} was frozen at join(), so the servers do not store it", hint=hint)
+            self._frozen.remove(name)
+
+    def _record_position(self) -> None:
+        """Call this before a push, so that the record exists if the push counts."""
+        position = self.progress.next_position()
+        self._pushed_position = position or self._pushed_position
+        self._local.save_position(self.step, position)
+
+    def _push(
+        self,
+        pieces: Sequence[Flat],
+        examples: int,
+        loss: float | None,
+        lr: float | None = None,
+        in_background: bool = False,
+    ) -> None:
+        """Pushes, and pulls the result into `values`."""
+        if not all(is_finite(piece) for piece in pieces):
+            self.connection.diverge(f"the update of worker {self.launcher.rank} is not finite")
+        examples, loss = (
+            min(max(examples, 1), _EXAMPLES_PER_PUSH_MAX),
+            math.nan if loss is None else float(loss),
+        )
+        self._record_step(self.client.push_pull(pieces, examples, loss, self.values, None, lr, in_background))
+
+    def _record_step(self, step: int | None) -> None:
+        _exit.failure = None
+        self.step = self.step if step is None else step
+        self._has_no_more_steps = step is None
+
+    def _stop_if_asked(self) -> None:
+        if self._has_no_more_steps or self.client.is_stopping():
+            self._stop()
+
+    def safe_point(self, place: Place) -> None:
+        before, now = self._snapshot_position, self.progress.position(place)
+        if self.progress.target is not None or self.is_over or self._pushed_position.steps != now.steps:
+            return
+        # What the script does once per epoch, such as stepping a scheduler, is never more than a push old.
+        is_new_epoch = now.epochs != before.epochs or place == Place.LOOP and not self._counts_steps()
+        if is_new_epoch or now.steps != before.steps and self._local.is_snapshot_due:
+            self._save_snapshot(now)
+
+    def _counts_steps(self) -> bool:
+        return self.progress.loop is not None and self.progress.loop.counts_steps
+
+    def _save_snapshot(self, position: Position) -> None:
+        self._snapshot_position = position
+        state = {
+            "rank": self.launcher.rank,
+            "digest": self._point["digest"],
+            "history": self.connection.history,
+            "position": tuple(position),
+            "progress": self.dump_progress(),
+            "random": _random.capture(),
+            "shared": None if position.place == Place.FINISH else self.replica.shared_state(),
+            "own": self.replica.own_state(),
+        }
+        try:
+            self._local.save_snapshot(state)
+        except TypeError as error:
+            warn(
+                f"the optimizer's state cannot be saved ({error}), so a restarted worker begins with a "
+                "new one",
+                hint="keep only tensors, numbers and containers in the state_dict() of optimizers and "
+                "schedulers",
+            )
+
+    def mean(self, value: NDArray[np.float64], weight: float, key: str) -> NDArray[np.float64]:
+        if self.connection.is_skipping or self.connection.has_left:
+            return value
+        # After the training, all workers are at the same point.
+        return self._board.mean(
+            value, weight, key, (self.progress.training, (1 << 62) if self.is_finished else self.step)
+        )
+
+    def _final_edits(self) -> Flat | None:
+        """Returns what the script has changed since its last push, with NaN for every other element."""
+        return None
+
+    def _push_remainder(self) -> None:
+        """Pushes the steps that the servers do not have yet."""
+
+    def _finish(self) -> None:
+        training, key = self.progress.training, f"result of training {self.progress.training}"
+        edits = None if self.has_loaded_weights or self.is_over else self._final_edits()
+        has_result = self.launcher.rank == 0 and (self.has_loaded_weights or edits is not None)
+        self._push_remainder()
+        if has_result:
+            self._board.announce(key, b"loading")
+        self.client.finish_training(training)
+        # Weights that rank 0 has loaded after its last step are the result, whatever the others have pushed.
+        if has_result:
+            if edits is not None:
+                result = self.variables.empty()
+                self.client.fetch(result)
+                self.replica.write(self.variables.views(np.where(np.isnan(edits), result, edits)))
+            self._assign()
+            self._board.announce(key, b"loaded")
+        else:
+            self._board.wait_while(key, b"loading")
+        self._load_exact(with_state=False)
+        self.check_finite()
+        _random.reseed(self.launcher.seed, training)
+        self._record_result()
+        self._save_snapshot(self.progress.position(Place.FINISH))

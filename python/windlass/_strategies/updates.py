@@ -1,0 +1,164 @@
+"""The strategy "updates": each worker runs the script's optimizers, and pushes the change that they make."""
+
+import sys
+import threading
+import time
+
+import numpy as np
+
+from .._connection import Connection
+from .._errors import refused
+from .._layout import Flat
+from .._replica import Replica
+from .._windlass import WindlassError
+from .pushing import Pushing
+
+# When a background push completes, the worker continues from a weighted mean of its local parameters and the
+# servers' reply. This is the weight of the local parameters.
+_LOCAL_WEIGHT = np.float32(0.5)
+_UNFREEZE_HINT = "unfreeze it before join(), or use `--mode sync`"
+
+
+class Updates(Pushing):
+    """Pushes after every step, after each interval of `--sync-every`, or after each federated round."""
+
+    def __init__(self, connection: Connection, replica: Replica, training: int) -> None:
+        super().__init__(connection, replica, training)
+        launcher = connection.launcher
+        self._takes_local_steps = launcher.takes_local_steps or launcher.is_federated
+        self._has_epoch_rounds = launcher.is_federated and not launcher.takes_local_steps
+        self._syncs_in_background = launcher.takes_local_steps and launcher.syncs_in_background
+        self._delta = self.variables.empty()
+        # The parameters that the next update is measured from.
+        self.base = self.values
+        # Local progress since the last push.
+        self._local_steps, self._local_examples, self._last_sync = 0, 0, time.monotonic()
+        self._loss: float | None = None
+        self._background_push: threading.Thread | None = None
+
+    def load_pulled(self) -> None:
+        super().load_pulled()
+        self.base = self.values
+        if self.replica.rounds_parameters:
+            # Measure the next update from the rounded parameters, so that it excludes the rounding error.
+            self.base = self.variables.pack(self.replica, self.variables.empty())
+
+    def _on_assignment(self) -> None:
+        self._wait_for_background_push()
+        # fedasync mixes whole models, which it reconstructs from the parameters that it sent.
+        if self.launcher.mode != "fedasync":
+            self.base = self.variables.pack(self.replica, self.variables.empty())
+
+    def _after_step(self, examples: int, loss: float | None) -> None:
+        self._local_steps, self._local_examples = (
+            self._local_steps + 1,
+            self._local_examples + max(examples, 1),
+        )
+        self._loss = loss
+        if self._takes_local_steps:
+            self.client.step_alone()
+        sees_epochs = self.progress.is_in_epoch if self.replica.is_copy else self.progress.is_tracked
+        if self._has_epoch_rounds and not (self.epoch_examples or sees_epochs):
+            raise refused(
+                f"`--mode {self.launcher.mode}` pushes after each epoch, but the length of an epoch is "
+                "unknown",
+                hint="pass the loader to join(), partition the data with windlass.shard(), or set "
+                "`--sync-every`",
+            )
+        has_reply = self._background_push is not None and not self._background_push.is_alive()
+        if has_reply or self._is_due():
+            self._synchronize()
+
+    def _is_due(self) -> bool:
+        if self._has_epoch_rounds:
+            loop = self.progress.loop
+            is_ended_by_script = self.progress.is_in_epoch or loop is not None and not loop.counts_steps
+            is_ended_by_script = is_ended_by_script and not self.replica.is_copy
+            return not is_ended_by_script and 0 < self.epoch_examples <= self._local_examples
+        steps, seconds = self.launcher.sync_every_steps, self.launcher.sync_every_seconds
+        if seconds is not None:
+            return time.monotonic() - self._last_sync >= seconds
+        return self._local_steps >= (steps or 1)
+
+    def end_epoch(self) -> None:
+        # Outside a step, the script would not see the pulled parameters, and would continue from its own.
+        if not self.replica.is_copy:
+            self.end_round()
+
+    def end_round(self) -> None:
+        """Pushes the local steps, if an epoch is a round."""
+        if self._has_epoch_rounds and self._local_steps:
+            self._assign_loaded_weights()
+            self._synchronize()
+
+    def _synchronize(self, is_last: bool = False) -> None:
+        self._check_frozen(_UNFREEZE_HINT)
+        local = self.variables.pack(
+            self.replica, self.variables.empty() if self._syncs_in_background else self._delta
+        )
+        if self._wait_for_background_push():
+            self.base = self.values
+            # Mix the reply to the previous push with the local progress made since then.
+            local *= _LOCAL_WEIGHT
+            local += (1 - _LOCAL_WEIGHT) * self.values
+            self._load(local)
+            if not (is_last or self._is_due()):
+                return
+        self._compute_delta(local)
+        self._record_position()
+        examples, self._local_steps, self._local_examples = self._local_examples, 0, 0
+        if self._syncs_in_background and not is_last:
+            self._background_push = threading.Thread(target=self._push_in_background, args=(examples,))
+            self._background_push.start()
+        else:
+            self._push([self._delta], examples, self._loss)
+            self.load_pulled()
+        self._last_sync = time.monotonic()
+        self._stop_if_asked()
+
+    def _compute_delta(self, local: Flat) -> None:
+        places, launcher = self.variables.places, self.launcher
+        np.subtract(self.base, local, out=self._delta)
+        for name in self._frozen & places.keys():
+            self._delta[places[name]] = 0
+        adds_stale_updates = self._takes_local_steps and launcher.mode not in ("sync", "fedavg", "fedasync")
+        if adds_stale_updates and self.variables.statistics:
+            # After many local steps, each worker's statistics have made the whole way to the same values.
+            # Adding up these changes would overshoot, so they are measured from the servers' current
+            # statistics.
+            current = self.variables.empty()
+            self.client.fetch(current)
+            for place in map(places.__getitem__, self.variables.statistics):
+                self._delta[place] += current[place] - self.base[place]
+
+    def _push_in_background(self, examples: int) -> None:
+        try:
+            self._push([self._delta], examples, self._loss, in_background=True)
+        except WindlassError as error:
+            # The next call to the client raises an error in the training thread.
+            print(f"error: {error}", file=sys.stderr)
+
+    def _wait_for_background_push(self) -> bool:
+        if self._background_push is None:
+            return False
+        began = time.monotonic()
+        self.client.catch_up()
+        self._background_push.join()
+        self._background_push = None
+        self.client.waited(time.monotonic() - began)
+        return True
+
+    def _final_edits(self) -> Flat | None:
+        if self._local_steps or self._syncs_in_background:
+            return None
+        edits = self.variables.pack(self.replica, self.variables.empty())
+        edits[edits == self.base] = np.nan
+        for name in (self._frozen & self.variables.places.keys()).union(self.variables.statistics):
+            edits[self.variables.places[name]] = np.nan
+        return None if np.isnan(edits).all() else edits
+
+    def _push_remainder(self) -> None:
+        # Weights that the script has loaded since then supersede its last local steps.
+        if self._local_steps and not (self.has_loaded_weights or self.is_over):
+            self._synchronize(is_last=True)
+        self._wait_for_background_push()

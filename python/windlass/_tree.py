@@ -1,0 +1,119 @@
+"""Serializes nested containers of arrays. Unlike with pickle, loading the result cannot run code.
+
+The format is the length of a JSON header in 8 bytes, the header, and the bytes of all arrays in order.
+"""
+
+import hashlib
+import json
+import sys
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import numpy as np
+
+FORMAT = 1
+_SEQUENCES: dict[str, type] = {"list": list, "tuple": tuple, "set": set}
+
+
+def dumps(tree: Any) -> bytes:
+    """Serializes dicts, lists, tuples, sets, numbers, strings, bytes, None, NumPy arrays and tensors.
+
+    Raises:
+        TypeError: If the tree contains anything else.
+    """
+    buffers: list[Any] = []
+    header = json.dumps({"format": FORMAT, "tree": _encode(tree, buffers)}).encode()
+    return b"".join([len(header).to_bytes(8, "little"), header, *buffers])
+
+
+def loads(data: bytes) -> Any:
+    """Returns the tree that `dumps` serialized.
+
+    Raises:
+        ValueError: If the data is damaged or has another format.
+    """
+    end = 8 + int.from_bytes(data[:8], "little")
+    header = json.loads(data[8:end])
+    if header["format"] != FORMAT:
+        raise ValueError(f"the saved state has format {header['format']}, but only {FORMAT} is supported")
+    return _Decoder(memoryview(data)[end:]).decode(header["tree"])
+
+
+def digest(arrays: Iterable[Any]) -> str:
+    """Returns a hash of the contents of these arrays."""
+    hashed = hashlib.sha1(usedforsecurity=False)
+    for array in arrays:
+        hashed.update(bytes_of(array))
+    return hashed.hexdigest()
+
+
+def bytes_of(array: Any) -> memoryview:
+    """Returns the bytes of an array, without a copy if it is contiguous."""
+    return np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
+
+
+def _encode(node: Any, buffers: list[Any]) -> Any:
+    if isinstance(node, (np.ndarray, np.generic)) and node.dtype.kind not in "OV":
+        buffers.append(bytes_of(node))
+        return ["array" if isinstance(node, np.ndarray) else "scalar", node.dtype.str, node.shape]
+    if node is None or isinstance(node, (bool, int, float, str)):
+        return node
+    if isinstance(node, bytes):
+        buffers.append(node)
+        return ["bytes", len(node)]
+    if isinstance(node, Mapping):
+        items = [[_encode(key, buffers), _encode(value, buffers)] for key, value in node.items()]
+        return ["counter" if isinstance(node, Counter) else "dict", items]
+    for name, kind in _SEQUENCES.items():
+        if isinstance(node, kind):
+            return [name, [_encode(item, buffers) for item in node]]  # type: ignore[attr-defined]
+    torch = sys.modules.get("torch")
+    if torch is not None and isinstance(node, torch.Tensor):
+        if node.is_sparse:
+            return ["sparse", node.sparse_dim(), _encode(node.to_dense(), buffers)]
+        flat = node.detach().cpu().resolve_conj().reshape(-1).contiguous()
+        buffers.append(flat.view(torch.uint8).numpy().data if len(flat) else b"")
+        return ["tensor", str(node.dtype).removeprefix("torch."), list(node.shape), str(node.device)]
+    raise TypeError(f"an object of type {type(node).__name__} cannot be saved")
+
+
+class _Decoder:
+    def __init__(self, data: memoryview) -> None:
+        self._data = data
+
+    def _take(self, count: int) -> memoryview:
+        if count > len(self._data):
+            raise ValueError("the saved state is incomplete")
+        taken, self._data = self._data[:count], self._data[count:]
+        return taken
+
+    def decode(self, node: Any) -> Any:
+        match node:
+            case ["array" | "scalar" as kind, name, shape]:
+                dtype = np.dtype(name)
+                data = self._take(dtype.itemsize * int(np.prod(shape)))
+                array = np.frombuffer(data, dtype).reshape(shape).copy()
+                return array if kind == "array" else array[()]
+            case ["bytes", count]:
+                return bytes(self._take(count))
+            case ["dict" | "counter" as kind, items]:
+                decoded = {self.decode(key): self.decode(value) for key, value in items}
+                return decoded if kind == "dict" else Counter(decoded)
+            case ["sparse", dimensions, dense]:
+                return self.decode(dense).to_sparse(dimensions)
+            case ["tensor", name, shape, device]:
+                return self._tensor(name, shape, device)
+            case [kind, items]:
+                return _SEQUENCES[kind](self.decode(item) for item in items)
+        return node
+
+    def _tensor(self, dtype: str, shape: list[int], device: str) -> Any:
+        import torch
+
+        tensor = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
+        if tensor.numel():
+            tensor.reshape(-1).view(torch.uint8).numpy()[:] = np.frombuffer(
+                self._take(tensor.nbytes), np.uint8
+            )
+        return tensor.to(device)

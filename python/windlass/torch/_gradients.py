@@ -1,0 +1,127 @@
+"""Replaces the step of a PyTorch optimizer with a push to the servers' optimizer."""
+
+from typing import Any
+
+import torch
+from torch.optim import Optimizer
+
+from .._errors import refused, warn
+from .._strategies import Gradients
+from .._strategies.choice import USE_UPDATES
+from ._optim import Hyperparameters
+from ._overlap import Overlap, gradient_of
+from ._replica import TorchReplica
+from ._training import Closure, Training
+
+
+class GradientsTraining(Training):
+    """The script's optimizer only supplies the learning rate."""
+
+    strategy: Gradients
+
+    def __init__(
+        self, strategy: Gradients, replica: TorchReplica, optimizer: Optimizer, overlap: bool
+    ) -> None:
+        super().__init__(strategy, replica)
+        self._optimizer, self._hyperparameters = optimizer, Hyperparameters(optimizer)
+        self._overlap: Overlap | None = None
+        # The learning rate of a push that started during the backward pass.
+        self._overlapped_lr: float | None = None
+        if overlap:
+            self._flat = strategy.variables.empty()
+            named, places = self._parameters(), strategy.variables.places
+            views = [torch.from_numpy(self._flat[places[name]]) for name in named]
+            self._overlap = Overlap(named, views, self._send_from)
+        self._hooks = [
+            optimizer.register_state_dict_pre_hook(self._on_state_read),
+            optimizer.register_load_state_dict_pre_hook(self._on_state_load),
+        ]
+
+        def step(closure: Closure | None = None) -> Any:
+            return self._step(closure)
+
+        # Otherwise a scheduler would try to wrap step() to set a flag, which works only on a bound method.
+        step._wrapped_by_lr_sched = True  # type: ignore[attr-defined]
+        # Otherwise GradScaler would rely on a fused optimizer to unscale the gradients.
+        replaced = {"step": step, "_step_supports_amp_scaling": False}
+        self._original = {name: vars(optimizer).get(name) for name in replaced}
+        vars(optimizer).update(replaced)
+
+    def _parameters(self) -> dict[str, torch.Tensor]:
+        return {
+            name: p for name, p in self.replica.parameters().items() if name in self.strategy.variables.places
+        }
+
+    def _on_state_read(self, _: Optimizer) -> None:
+        if not self.replica.state.is_busy:
+            warn(
+                "optimizer.state_dict() has no moments, because the servers run the optimizer",
+                hint=USE_UPDATES,
+            )
+
+    def _on_state_load(self, _: Optimizer, state_dict: dict[str, Any]) -> None:
+        if state_dict["state"] and not self.replica.state.is_busy:
+            raise refused(
+                "the script loads optimizer state, but the servers run the optimizer", hint=USE_UPDATES
+            )
+
+    def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
+        raise refused(
+            f"the script steps a second optimizer ({type(optimizer).__name__}), but the servers run only "
+            "the first",
+            hint=USE_UPDATES,
+        )
+
+    def _step(self, closure: Closure | None) -> Any:
+        with torch.enable_grad():
+            loss = None if closure is None else closure()
+        lr, parameters = self._hyperparameters.current_lr(), self._parameters()
+        self.strategy.before_step()
+        self.strategy.check_unedited()
+        if unused := next((name for name, p in parameters.items() if p.grad is None), None):
+            warn(
+                f"{unused} has no gradient, but the servers still apply weight decay and momentum to it",
+                hint=f"to skip it as PyTorch does, {USE_UPDATES}",
+            )
+        if self._overlap is None:
+            gradients = {name: gradient_of(p).numpy() for name, p in parameters.items()}
+            self.strategy.push(gradients, self.take_examples(), lr, self._loss)
+        else:
+            self._begin_overlapped_push(lr)
+            self._overlap.complete()
+            self._overlapped_lr = None
+            self.strategy.push(self._flat, self.take_examples(), lr, self._loss)
+        # Schedulers check this flag to see whether the optimizer has stepped.
+        self._optimizer._opt_called = True  # type: ignore[attr-defined]
+        self._count_step(self._optimizer)
+        return loss
+
+    def _send_from(self, parameter: int) -> None:
+        lr = self._hyperparameters.current_lr()
+        self._begin_overlapped_push(lr)
+        self.strategy.push_from(parameter, self._flat, max(self._uncounted_examples, 1), lr)
+
+    def _begin_overlapped_push(self, lr: float) -> None:
+        if self._overlapped_lr is None:
+            self.strategy.before_step()
+            # Buffers are the last variables, so they are sent first.
+            for name, delta in self.strategy.statistics_deltas().items():
+                self._flat[self.strategy.variables.places[name]] = delta
+            self._overlapped_lr = lr
+        elif self._overlapped_lr != lr:
+            raise refused(
+                "the learning rate changed between backward() and optimizer.step()",
+                hint="change it after optimizer.step(), or remove overlap=True",
+            )
+
+    def finish(self) -> None:
+        if not self.strategy.is_finished:
+            for hook in self._hooks:
+                hook.remove()
+            if self._overlap is not None:
+                self._overlap.remove()
+            for name, value in self._original.items():
+                del vars(self._optimizer)[name]
+                if value is not None:
+                    setattr(self._optimizer, name, value)
+        super().finish()

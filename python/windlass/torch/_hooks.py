@@ -1,0 +1,130 @@
+"""Observes what a script does with PyTorch, and passes that on to the training in progress.
+
+PyTorch has global hooks for optimizer steps. It has none for the end of a backward pass, and hooks on a
+module would be saved with it, so `backward` and `load_state_dict` are wrapped.
+"""
+
+import functools
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.utils.data import DataLoader
+
+from .._errors import warn
+from ._training import Training, loss_of
+
+# The value of `reduction="sum"` in an autograd node.
+_SUM = 2
+
+_training: Training | None = None
+# Called before each backward pass and step. It lets an unmodified script join.
+before_training: Callable[[], None] | None = None
+# The loaders whose own length the script has asked for.
+measured_loaders: weakref.WeakSet[Any] = weakref.WeakSet()
+_is_in_backward = False
+# The optimizer whose step is running. It may call another, as Lookahead does, or its base class.
+_stepping: list[Optimizer] = []
+
+
+def current() -> Training | None:
+    """Returns the training in progress."""
+    return None if _training is None or _training.strategy.is_finished else _training
+
+
+def activate(training: Training) -> None:
+    """Passes all further events to this training."""
+    global _training
+    _training = training
+    _stepping.clear()
+
+
+def install() -> None:
+    """Starts observing."""
+    backward, load_state_dict, length = torch.autograd.backward, nn.Module.load_state_dict, DataLoader.__len__
+
+    @functools.wraps(backward)
+    def observed_backward(tensors: Any, *args: Any, **kwargs: Any) -> None:
+        _on_backward(lambda: backward(tensors, *args, **kwargs), tensors)
+
+    @functools.wraps(load_state_dict)
+    def observed_load(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        result = load_state_dict(module, *args, **kwargs)
+        if (training := current()) is not None and training.replica.owns(module):
+            training.strategy.weights_loaded()
+        return result
+
+    @functools.wraps(length)
+    def observed_length(loader: DataLoader[Any]) -> int:
+        measured_loaders.add(loader)
+        return length(loader)
+
+    torch.autograd.backward = torch.compiler.disable(observed_backward)  # type: ignore[no-untyped-call]
+    nn.Module.load_state_dict = observed_load  # type: ignore[method-assign, assignment]
+    DataLoader.__len__ = observed_length  # type: ignore[method-assign]
+    register_optimizer_step_pre_hook(_before_step)
+    register_optimizer_step_post_hook(_after_step)
+
+
+def _on_backward(run_backward: Callable[[], None], tensors: Any) -> None:
+    global _is_in_backward
+    # Activation checkpointing runs backward passes within a backward pass.
+    if _is_in_backward:
+        return run_backward()
+    if before_training is not None:
+        before_training()
+    if (training := current()) is None:
+        return run_backward()
+    if training.strategy.averages and not training.strategy.progress.steps:
+        _check_reduction(tensors, training)
+    _is_in_backward = True
+    try:
+        training.backward(run_backward, loss_of(tensors))
+    finally:
+        _is_in_backward = False
+
+
+def _check_reduction(loss: Any, training: Training) -> None:
+    is_sum = getattr(getattr(loss, "grad_fn", None), "_saved_reduction", None) == _SUM
+    if is_sum and training.strategy.launcher.size > 1:
+        warn(
+            'the loss has reduction="sum", but gradients are averaged over the workers, so they are '
+            "smaller than "
+            "those of the joined batch",
+            hint='use reduction="mean", or multiply the loss by windlass.world_size()',
+        )
+
+
+def _before_step(
+    optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
+    if _stepping:
+        _stepping.append(optimizer)
+        return None
+    if before_training is not None:
+        before_training()
+    if (training := current()) is None or not training.trains(optimizer):
+        return None
+    # The first argument is the optimizer itself.
+    is_positional = len(args) > 1 and callable(args[1])
+    closure = training.before_step(optimizer, args[1] if is_positional else kwargs.get("closure"))
+    _stepping.append(optimizer)
+    if closure is None:
+        return None
+    return ((args[0], closure, *args[2:]), kwargs) if is_positional else (args, kwargs | {"closure": closure})
+
+
+def _after_step(optimizer: Optimizer, *_: Any) -> None:
+    if _stepping:
+        _stepping.pop()
+        if not _stepping and (training := current()) is not None:
+            training.after_step(optimizer)
+
+
+def forget_failed_step() -> None:
+    """Recovers from a step that raised an exception, after which PyTorch calls no hook."""
+    _stepping.clear()

@@ -1,0 +1,136 @@
+"""Begins the training of PyTorch models: chooses the strategy, and sets up the loader and the hooks."""
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from .. import _partition, _session
+from .._errors import refused, warn
+from .._launcher import Launcher, launcher
+from .._strategies import Average, Gradients, choose
+from . import _group, _hooks, _registry
+from ._average import AverageTraining
+from ._data import PartitionedLoader
+from ._gradients import GradientsTraining
+from ._optim import server_equivalent
+from ._order import Division
+from ._replica import TorchReplica
+from ._training import Training
+
+
+@dataclasses.dataclass
+class Request:
+    """The arguments of `join`."""
+
+    models: list[nn.Module]
+    optimizers: list[Optimizer]
+    loader: Any = None
+    share: str = "auto"
+    buffers: str = "mean"
+    evaluate: Callable[[], Any] | None = None
+    schedulers: list[Any] = dataclasses.field(default_factory=list)
+    overlap: bool = False
+    partition: bool = True
+    resume: bool = True
+    labels: Any = None
+
+
+def begin(request: Request) -> PartitionedLoader | None:
+    """Finishes any earlier training, begins a new one, and returns its loader."""
+    finish()
+    _check(request)
+    _session.has_local_group = _group.has_peers()
+    if _group.is_follower():
+        is_federated = _group.introduce()
+        _group.follower = _group.Follower(
+            TorchReplica(request.models, request.optimizers, request.buffers), request.optimizers
+        )
+        return _partitioned(request, is_federated)
+    link = launcher()
+    assert link is not None
+    if _group.has_peers():
+        _group.introduce(link.is_evaluator, link.is_federated)
+    replica = TorchReplica(
+        request.models, request.optimizers, request.buffers, request.schedulers, link.is_released_format
+    )
+    was_measured = (
+        isinstance(request.loader, torch.utils.data.DataLoader) and request.loader in _hooks.measured_loaders
+    )
+    loader = _partitioned(request, link.is_federated)
+    training = _start(request, link, replica, loader)
+    if was_measured and loader is not None and loader.division is not Division.OWN and link.size > 1:
+        training.suspect_schedulers = [s for o in request.optimizers for s in _registry.schedulers_of(o)]
+    if _group.has_peers():
+        training.leader = _group.Leader(training.strategy, replica)
+        training.leader.synchronize()
+    _hooks.activate(training)
+    return loader
+
+
+def _partitioned(request: Request, is_federated: bool) -> PartitionedLoader | None:
+    if request.loader is None or isinstance(request.loader, PartitionedLoader):
+        return request.loader
+    return PartitionedLoader(request.loader, request.partition, request.labels, is_federated)
+
+
+def _check(request: Request) -> None:
+    if request.buffers not in ("mean", "own"):
+        raise refused(f"join() got buffers={request.buffers!r}", hint='use "mean" or "own"')
+    if not all(isinstance(model, nn.Module) for model in request.models):
+        raise refused(
+            "the first argument of join() is not a module", hint="pass a module or a list of modules"
+        )
+    if not request.optimizers or not all(isinstance(o, Optimizer) for o in request.optimizers):
+        raise refused(
+            "the second argument of join() is not an optimizer",
+            hint="pass an optimizer or a list of optimizers",
+        )
+    has_statistics = any(b.is_floating_point() for model in request.models for b in model.buffers())
+    if request.evaluate is not None and request.buffers == "own" and has_statistics:
+        raise refused(
+            'evaluate= needs the model\'s buffers, but buffers="own" keeps them on the workers',
+            hint='remove either buffers="own" or evaluate= from join()',
+        )
+
+
+def _start(
+    request: Request, link: Launcher, replica: TorchReplica, loader: PartitionedLoader | None
+) -> Training:
+    optimizer, gradients_obstacle = server_equivalent(
+        request.optimizers, replica.parameters(), link.is_released_format
+    )
+    average_obstacle = "overlap=True sends gradients to the servers' optimizer" if request.overlap else None
+    if _group.has_peers():
+        average_obstacle = gradients_obstacle = "the worker consists of several processes"
+    share = choose(
+        link, request.share, average_obstacle=average_obstacle, gradients_obstacle=gradients_obstacle
+    )
+    if request.overlap and share != "gradients":
+        warn(f'overlap=True has no effect with share="{share}"', hint="remove it from join()")
+    total, _ = _partition.training_shard()
+    strategy = _session.begin(
+        replica,
+        share,
+        examples=total if loader is None else loader.total_examples(),
+        evaluate=request.evaluate,
+        optimizer=optimizer if share == "gradients" else None,
+        resume=request.resume,
+    )
+    if isinstance(strategy, Average):
+        return AverageTraining(strategy, replica)
+    if isinstance(strategy, Gradients):
+        return GradientsTraining(strategy, replica, request.optimizers[0], request.overlap)
+    return Training(strategy, replica)
+
+
+def finish() -> None:
+    """Finishes the training in progress, if there is one."""
+    if _group.follower is not None:
+        follower, _group.follower = _group.follower, None
+        follower.finish()
+    elif (training := _hooks.current()) is not None:
+        training.finish()

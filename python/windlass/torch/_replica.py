@@ -1,0 +1,154 @@
+"""Presents PyTorch modules, and the parameters that optimizers update besides, as one replica."""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import nn
+
+from .._errors import refused, warn
+from .._replica import Kind, Named, Replica
+from . import _registry
+from ._state import TrainingState
+
+# torch.compile puts this before every name.
+_COMPILED = "_orig_mod."
+_NUMPY_FLOATS = (torch.float16, torch.float32, torch.float64, torch.complex64, torch.complex128)
+
+
+class TorchReplica(Replica):
+    """With several modules, each name starts with the module's index."""
+
+    def __init__(
+        self,
+        modules: Sequence[nn.Module],
+        optimizers: Sequence[torch.optim.Optimizer],
+        buffers: str = "mean",
+        schedulers: Sequence[Any] = (),
+        is_released_format: bool = False,
+    ) -> None:
+        self.modules, self._averages_buffers = list(modules), buffers == "mean"
+        self._strips_names = not is_released_format
+        self._extra: dict[str, torch.Tensor] = {}
+        known = {id(parameter) for parameter in self.parameters().values()}
+        others = {id(p): p for o in optimizers for p in _registry.parameters_of(o) if id(p) not in known}
+        self._extra = {f"parameter{index}": parameter for index, parameter in enumerate(others.values())}
+        tensors = self.parameters() | self._buffers()
+        for name, tensor in tensors.items():
+            if nn.parameter.is_lazy(tensor):
+                raise refused(f"{name} is not initialized yet", hint="call the model once before it joins")
+        floats = {name: t for name, t in tensors.items() if t.is_floating_point() or t.is_complex()}
+        # Masks with infinite elements cannot be averaged.
+        self._masks = {
+            name for name, b in self._buffers().items() if name in floats and not b.isfinite().all()
+        }
+        self.rounds_parameters = any(tensor.element_size() < 4 for tensor in floats.values())
+        if any(p.dtype in (torch.float64, torch.complex128) for p in self.parameters().values()):
+            warn(
+                "gradients and updates are sent as float32, so float64 parameters lose precision",
+                hint="convert the model with model.float()",
+            )
+        self.state = TrainingState(self, optimizers, schedulers)
+        # How often `write` has been called.
+        self.writes = 0
+
+    def _named(self, method: str, **options: Any) -> Iterator[tuple[str, Any]]:
+        for index, module in enumerate(self.modules):
+            prefix = f"{index}." if len(self.modules) > 1 else ""
+            found = getattr(module, method)(**options)
+            for name, value in found.items() if isinstance(found, Mapping) else found:
+                yield prefix + (name.replace(_COMPILED, "") if self._strips_names else name), value
+
+    def parameters(self) -> dict[str, torch.Tensor]:
+        """Returns each parameter once, also if it is tied."""
+        return _unique([*self._named("named_parameters"), *self._extra.items()])
+
+    def _buffers(self) -> dict[str, torch.Tensor]:
+        return {name: b for name, b in _unique(list(self._named("named_buffers"))).items() if not b.is_sparse}
+
+    def _tensors(self) -> dict[str, torch.Tensor]:
+        return self.parameters() | (self._buffers() if self._averages_buffers else {})
+
+    def owns(self, module: nn.Module) -> bool:
+        """Whether a module has any of the replica's tensors."""
+        own = {id(tensor) for tensor in self._tensors().values()}
+        return any(id(tensor) in own for tensor in (*module.parameters(), *module.buffers()))
+
+    def kinds(self) -> dict[str, Kind]:
+        def is_float(tensor: torch.Tensor) -> bool:
+            return tensor.is_floating_point() or tensor.is_complex()
+
+        kinds = {
+            name: Kind.PARAMETER if p.requires_grad else Kind.FROZEN if is_float(p) else Kind.EXACT
+            for name, p in self.parameters().items()
+        }
+        for name, buffer in self._buffers().items() if self._averages_buffers else ():
+            kinds[name] = Kind.STATISTIC if is_float(buffer) and name not in self._masks else Kind.EXACT
+        return kinds
+
+    def read(self, names: Collection[str]) -> Named:
+        tensors = self._tensors() if names else {}
+        if missing := [name for name in names if name not in tensors]:
+            raise refused(
+                f"the model no longer has the tensor {missing[0]}",
+                hint="change the structure of the model before join(), or join again afterward",
+            )
+        return {name: to_numpy(tensors[name]) for name in names}
+
+    def write(self, arrays: Mapping[str, NDArray[Any]]) -> None:
+        tensors = self._tensors() if arrays else {}
+        self.writes += 1
+        for name, array in arrays.items():
+            # Writing through `data` does not invalidate a graph that the script has retained.
+            tensors[name].data.copy_(torch.from_numpy(np.require(array, requirements="W")))
+
+    def state_dict(self) -> Named:
+        tensors = [*self._named("state_dict"), *self._extra.items()]
+        return {name: to_numpy(t) for name, t in tensors if isinstance(t, torch.Tensor) and not t.is_sparse}
+
+    def shared_state(self) -> Any:
+        return self.state.capture()
+
+    def load_shared_state(self, state: Any, missed_steps: int) -> None:
+        self.state.restore(state, missed_steps)
+
+    def own_state(self) -> Any:
+        buffers = {} if self._averages_buffers else self._buffers()
+        return buffers, [generator.get_state() for generator in _loader_generators()]
+
+    def load_own_state(self, state: Any) -> None:
+        buffers, generators = state
+        for name, saved in buffers.items():
+            self._buffers()[name].data.copy_(saved)
+        for generator, saved in zip(_loader_generators(), generators, strict=False):
+            generator.set_state(saved)
+
+    def load_released_state(self, file: Path, steps: int) -> None:
+        self.state.restore_released(file, steps)
+
+
+def to_numpy(tensor: torch.Tensor) -> NDArray[Any]:
+    """Returns a tensor as an array, without a copy if it is on the CPU and NumPy has its dtype."""
+    tensor = tensor.detach().cpu().resolve_conj()
+    needs_widening = tensor.is_floating_point() and tensor.dtype not in _NUMPY_FLOATS
+    return (tensor.float() if needs_widening else tensor).numpy()
+
+
+def _unique(named: list[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
+    first = {id(tensor): name for name, tensor in reversed(named)}
+    return {name: tensor for name, tensor in named if first[id(tensor)] == name}
+
+
+def _loader_generators() -> list[torch.Generator]:
+    loaders = _registry.live(torch.utils.data.DataLoader)
+    owners = [owner for loader in loaders for owner in (loader, getattr(loader, "sampler", None))]
+    generators = [getattr(owner, "generator", None) for owner in owners]
+    own = [g for g in generators if isinstance(g, torch.Generator) and not isinstance(g, PrivateGenerator)]
+    return list({id(generator): generator for generator in own}.values())
+
+
+class PrivateGenerator(torch.Generator):
+    """A generator that Windlass seeds for each epoch, so that it need not be saved."""

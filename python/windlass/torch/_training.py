@@ -1,0 +1,115 @@
+"""Connects the events of a PyTorch training loop to a strategy."""
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from .._batches import Batch
+from .._errors import refused, warn
+from .._strategies import Strategy
+from . import _registry
+from ._group import Leader
+from ._replica import TorchReplica
+
+Closure = Callable[[], Any]
+
+
+class Training:
+    """A training in which the script's optimizers step by themselves, as they do with "updates"."""
+
+    def __init__(self, strategy: Strategy, replica: TorchReplica) -> None:
+        self.strategy, self.replica = strategy, replica
+        self.leader: Leader | None = None
+        # Whether the script is inside `no_sync`.
+        self.is_accumulating = False
+        # The current batch of each loader that the script is iterating over.
+        self.batches: dict[object, Batch] = {}
+        # The schedulers that may have been given the length of a loader before it was partitioned.
+        self.suspect_schedulers: list[Any] = []
+        self._has_loader = False
+        self._uncounted_examples = 0
+        self._loss: float | None = None
+
+    def on_batch(self, loader: object, batch: Batch) -> None:
+        """Called before a loader yields a batch."""
+        self.batches[loader], self._has_loader = batch, True
+        self._uncounted_examples += batch.examples
+
+    def on_untrained_epoch(self) -> None:
+        """Called when the script has not trained on the batches that it was given."""
+        self._uncounted_examples = 0
+
+    def take_examples(self) -> int:
+        """Returns the examples since the last call. Without a loader, each step counts as one."""
+        examples, self._uncounted_examples = self._uncounted_examples, 0
+        return examples if self._has_loader else 1
+
+    def backward(self, run_backward: Callable[[], None], loss: float | None) -> None:
+        """Runs a backward pass."""
+        self.strategy.prepare()
+        run_backward()
+        self._loss = loss
+        if self.batches:
+            self.strategy.progress.mark_trained()
+
+    def trains(self, optimizer: Optimizer) -> bool:
+        """Whether an optimizer updates the model. Raises `Refused` if it updates another model."""
+        own = {id(parameter) for parameter in self.replica.parameters().values()}
+        parameters = _registry.parameters_of(optimizer)
+        others = [p for p in parameters if id(p) not in own and p.requires_grad]
+        # An optimizer of plain tensors, such as adversarial inputs, is the worker's own business.
+        if others and (
+            any(id(p) in own for p in parameters) or any(isinstance(p, nn.Parameter) for p in others)
+        ):
+            raise refused(
+                f"{type(optimizer).__name__} updates a parameter of shape {list(others[0].shape)} that "
+                "was not "
+                "passed to join()",
+                hint="pass all models and optimizers, as in join([generator, critic], [optimizer1, "
+                "optimizer2])",
+            )
+        return any(id(parameter) in own for parameter in parameters)
+
+    def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
+        """Called before an optimizer of the model steps. Returns the closure to step with."""
+        self.strategy.before_step()
+        return closure
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Called after an optimizer of the model has stepped."""
+        self.strategy.after_step(self.take_examples(), self._loss)
+        self._count_step(optimizer)
+
+    def _count_step(self, optimizer: Optimizer) -> None:
+        if self.suspect_schedulers and self.strategy.progress.steps > 2:
+            self._check_schedulers()
+        self.replica.state.count_step(optimizer)
+        if self.leader is not None:
+            self.leader.synchronize()
+
+    def _check_schedulers(self) -> None:
+        schedulers, self.suspect_schedulers = self.suspect_schedulers, []
+        for scheduler in filter(self.replica.state.steps_with_optimizer, schedulers):
+            warn(
+                f"{type(scheduler).__name__} steps after every batch, and was created when len(loader) still "
+                "counted the batches of all workers; a schedule of that length ends too late",
+                hint="create the scheduler after join(), from the length of the loader that join() returns",
+            )
+
+    def finish(self) -> None:
+        """Waits for all workers, and loads the final tensors."""
+        if not self.strategy.is_finished:
+            self.strategy.finish()
+            if self.leader is not None:
+                self.leader.synchronize()
+
+
+def loss_of(tensors: Any) -> float | None:
+    """Returns the value that `backward()` was called on, if that is a single number, without loss scaling."""
+    if not isinstance(tensors, torch.Tensor) or tensors.numel() != 1 or tensors.is_complex():
+        return None
+    scalers = [scaler for scaler in _registry.live(torch.amp.GradScaler) if scaler.is_enabled()]
+    return float(tensors.detach()) / (scalers[-1].get_scale() if scalers else 1)
