@@ -101,11 +101,16 @@ pub(super) fn verify(run: &Run) -> Counts {
 }
 
 /// Whether a push has, on all shards alike, the residual of the earlier push, or of a late one whose history is no
-/// more: a checkpoint of a round has what was left out of that.
+/// more: a checkpoint of a round has what was left out of that. The exception is a shard that has lost the
+/// checkpoint's residuals, whose part of the push may have none.
 fn is_explained(run: &Run, record: &Record, earlier: Option<&Pushed>, pushed: &Pushed) -> bool {
     let is_encoded_from = |expected: &dyn Fn(ShardId) -> Vec<f32>| {
         let mut shards = (0..run.histories.len() as u32).map(ShardId);
-        shards.all(|shard| run.part_of(shard, &pushed.encoded) == expected(shard))
+        shards.all(|shard| {
+            let encoded = run.part_of(shard, &pushed.encoded);
+            let is_bare = || encoded == run.part_of(shard, &pushed.computed);
+            encoded == expected(shard) || (is_bare() && has_lost_residuals(run, shard, record))
+        })
     };
     let is_of_it =
         |(worker, late): &&(WorkerId, Pushed)| (*worker, late.work.client) == (record.worker, record.client);
@@ -115,6 +120,19 @@ fn is_explained(run: &Run, record: &Record, earlier: Option<&Pushed>, pushed: &P
         None => run.part_of(shard, &pushed.computed),
     }) || late.any(|(_, late)| is_encoded_from(&|shard| with_residual(run, shard, (late, true), pushed)))
         || pushed.encoded.iter().any(|value| !value.is_finite())
+}
+
+/// Whether a standby, which holds no residuals, took over a shard between the last rollback and this push.
+fn has_lost_residuals(run: &Run, shard: ShardId, push: &Record) -> bool {
+    let key = |record: &Record| (record.worker, record.incarnation, record.sequence);
+    let entries = run.histories[shard.index()].entries().iter();
+    let before =
+        entries.take_while(|entry| !matches!(entry, Entry::Record(record) if key(record) == key(push)));
+    before.fold(false, |has_lost, entry| match entry {
+        Entry::Restored { from: Source::Checkpoint, .. } => false,
+        Entry::Restored { from: Source::Standby, .. } => true,
+        _ => has_lost,
+    })
 }
 
 /// A shard's part of what a push is encoded from: its gradient, and what was left out of an earlier push, which is
