@@ -13,6 +13,7 @@ use crate::identity::{IdentityError, role_of};
 use crate::limits::Limits;
 use crate::meter::{Counters, Meter};
 use crate::pacing::Link;
+use crate::precedence::Precedence;
 use crate::priority::Priority;
 use crate::role::Role;
 
@@ -24,6 +25,7 @@ pub struct Connection {
     peer: Role,
     counters: Arc<Counters>,
     link: Arc<Link>,
+    precedence: Arc<Precedence>,
     /// Bytes that its socket holds until they are read.
     held: u32,
     /// Whether its peer has a socket and a thread of its own here.
@@ -42,7 +44,8 @@ impl Connection {
         let certificate = certificates.as_deref().and_then(|chain| chain.first());
         let peer = role_of(certificate.ok_or(IdentityError::NoCertificate)?)?;
         let held = u32::try_from(limits.socket_buffer).unwrap_or(u32::MAX);
-        Ok(Self { inner, peer, counters: Arc::default(), link, held, has_lane: false })
+        let (counters, precedence) = Default::default();
+        Ok(Self { inner, peer, counters, link, precedence, held, has_lane: false })
     }
 
     /// Notes whether the peer has a socket and a thread of its own here.
@@ -126,7 +129,8 @@ impl Connection {
     }
 
     fn framed(&self, send: quinn::SendStream, receive: quinn::RecvStream) -> (FrameSender, FrameReceiver) {
-        let sender = FrameSender::new(send, Arc::clone(&self.counters), Arc::clone(&self.link));
+        let precedence = Arc::clone(&self.precedence);
+        let sender = FrameSender::new(send, Arc::clone(&self.counters), Arc::clone(&self.link), precedence);
         (sender, FrameReceiver::new(receive, Arc::clone(&self.counters), Arc::clone(&self.link)))
     }
 

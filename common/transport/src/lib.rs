@@ -39,6 +39,7 @@ mod local;
 mod meter;
 mod pacing;
 mod pool;
+mod precedence;
 mod priority;
 pub mod quic_config;
 mod role;

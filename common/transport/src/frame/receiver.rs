@@ -46,6 +46,7 @@ pub struct FrameReceiver {
     /// When the emulated link would have delivered what was read last, if the reader still has to wait for
     /// that.
     due: Option<Instant>,
+    is_metered: bool,
     interrupted: bool,
 }
 
@@ -65,6 +66,7 @@ impl FrameReceiver {
             run: [0; 2],
             runs: Vec::new(),
             due: None,
+            is_metered: true,
             interrupted: false,
         }
     }
@@ -73,6 +75,11 @@ impl FrameReceiver {
     /// for, as long as it goes on.
     pub fn set_patience(&mut self, within: Duration) {
         self.patience = Some(within);
+    }
+
+    /// Sets whether payloads count in the connection's [`Meter`](crate::Meter) from now on. At first they do.
+    pub fn set_metered(&mut self, is_metered: bool) {
+        self.is_metered = is_metered;
     }
 
     /// Reads the next frame's header into `buffer`, replacing its content, and returns it; `None` if the
@@ -304,7 +311,9 @@ impl FrameReceiver {
 
     fn end_payload(&mut self, bytes: usize) {
         self.interrupted = false;
-        self.counters.payload_received.fetch_add(bytes as u64, Ordering::Relaxed);
+        if self.is_metered {
+            self.counters.payload_received.fetch_add(bytes as u64, Ordering::Relaxed);
+        }
     }
 }
 

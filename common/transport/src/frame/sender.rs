@@ -1,7 +1,7 @@
 //! Sends frames.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -13,6 +13,7 @@ use super::patience::patient;
 use super::prefix::{FRAME_VERSION, Form, MAGIC, PREFIX_BYTES};
 use crate::meter::Counters;
 use crate::pacing::Link;
+use crate::precedence::Precedence;
 use crate::priority::Priority;
 
 /// Bytes allocated at a time for prefixes and headers.
@@ -24,6 +25,9 @@ pub struct FrameSender {
     stream: quinn::SendStream,
     counters: Arc<Counters>,
     link: Arc<Link>,
+    precedence: Arc<Precedence>,
+    is_urgent: AtomicBool,
+    is_metered: bool,
     scratch: BytesMut,
     chunks: Vec<Bytes>,
     patience: Option<Duration>,
@@ -36,11 +40,19 @@ pub struct FrameSender {
 }
 
 impl FrameSender {
-    pub(crate) fn new(stream: quinn::SendStream, counters: Arc<Counters>, link: Arc<Link>) -> Self {
+    pub(crate) fn new(
+        stream: quinn::SendStream,
+        counters: Arc<Counters>,
+        link: Arc<Link>,
+        precedence: Arc<Precedence>,
+    ) -> Self {
         Self {
             stream,
             counters,
             link,
+            precedence,
+            is_urgent: AtomicBool::new(false),
+            is_metered: true,
             scratch: BytesMut::new(),
             chunks: Vec::new(),
             patience: None,
@@ -62,8 +74,14 @@ impl FrameSender {
         self.leaves_out_zeros = true;
     }
 
+    /// Sets whether payloads count in the connection's [`Meter`](crate::Meter) from now on. At first they do.
+    pub fn set_metered(&mut self, is_metered: bool) {
+        self.is_metered = is_metered;
+    }
+
     /// Sets the priority of what is sent from now on.
     pub fn set_priority(&self, priority: Priority) {
+        self.is_urgent.store(priority == Priority::High, Ordering::Relaxed);
         // It fails only on a stream that has ended, which has nothing left to send.
         let _ = self.stream.set_priority(priority.level());
     }
@@ -144,7 +162,9 @@ impl FrameSender {
     }
 
     fn count(&self, payload_bytes: u64) {
-        self.counters.payload_sent.fetch_add(payload_bytes, Ordering::Relaxed);
+        if self.is_metered {
+            self.counters.payload_sent.fetch_add(payload_bytes, Ordering::Relaxed);
+        }
         self.counters.frames_sent.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -195,6 +215,7 @@ impl FrameSender {
     async fn write_out(&mut self) -> Result<(), FrameError> {
         self.interrupted = true;
         let up = &self.link.up;
+        let turn = (&*self.precedence, self.is_urgent.load(Ordering::Relaxed));
         if up.has_rate() {
             for chunk in &mut self.chunks {
                 while !chunk.is_empty() {
@@ -202,11 +223,11 @@ impl FrameSender {
                     if let Some(until) = up.take(piece.len()) {
                         sleep_until(until).await;
                     }
-                    write(&mut self.stream, self.patience, &mut [piece]).await?;
+                    write(&mut self.stream, turn, self.patience, &mut [piece]).await?;
                 }
             }
         } else {
-            write(&mut self.stream, self.patience, &mut self.chunks).await?;
+            write(&mut self.stream, turn, self.patience, &mut self.chunks).await?;
         }
         self.interrupted = false;
         self.chunks.clear();
@@ -258,12 +279,14 @@ impl FrameSender {
 /// Writes all of the chunks. The patience begins anew each time that the peer has taken some of them.
 async fn write(
     stream: &mut quinn::SendStream,
+    (precedence, is_urgent): (&Precedence, bool),
     patience: Option<Duration>,
     mut chunks: &mut [Bytes],
 ) -> Result<(), FrameError> {
     while !chunks.is_empty() {
         let not_taken = |within| FrameError::NotTaken { within };
-        let written = patient(patience, stream.write_chunks(chunks), not_taken).await?;
+        let writing = precedence.write(is_urgent, stream.write_chunks(chunks));
+        let written = patient(patience, writing, not_taken).await?;
         chunks = &mut chunks[written.chunks..];
     }
     Ok(())
