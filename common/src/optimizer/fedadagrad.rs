@@ -25,17 +25,23 @@ pub struct FedAdagrad {
     /// How adaptive it is: keeps the denominator from 0, and its square is the sum of squares before the
     /// first round.
     pub tau: f64,
+    /// The second moment before the first round, if not tau^2. Flower starts at 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub v0: Option<f64>,
 }
 
 impl Default for FedAdagrad {
     fn default() -> Self {
-        Self { beta1: 0.0, tau: 1e-3 }
+        Self { beta1: 0.0, tau: 1e-3, v0: None }
     }
 }
 
 impl FedAdagrad {
     pub(super) fn settings(&mut self) -> Vec<Setting<'_>> {
-        vec![Setting::share("beta1", &mut self.beta1), Setting::tau(&mut self.tau)]
+        [Setting::share("beta1", &mut self.beta1), Setting::tau(&mut self.tau)]
+            .into_iter()
+            .chain(self.v0.as_mut().map(Setting::v0))
+            .collect()
     }
 
     pub(super) fn apply(&self, pass: Pass<'_>) {

@@ -28,22 +28,28 @@ pub struct FedYogi {
     /// How adaptive it is: keeps the denominator from 0, and its square is the second moment before the first
     /// round.
     pub tau: f64,
+    /// The second moment before the first round, if not tau^2. Flower starts at 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub v0: Option<f64>,
 }
 
 impl Default for FedYogi {
     fn default() -> Self {
-        let FedAdam { beta1, beta2, tau } = FedAdam::default();
-        Self { beta1, beta2, tau }
+        let FedAdam { beta1, beta2, tau, v0 } = FedAdam::default();
+        Self { beta1, beta2, tau, v0 }
     }
 }
 
 impl FedYogi {
     pub(super) fn settings(&mut self) -> Vec<Setting<'_>> {
-        vec![
+        [
             Setting::share("beta1", &mut self.beta1),
             Setting::share("beta2", &mut self.beta2),
             Setting::tau(&mut self.tau),
         ]
+        .into_iter()
+        .chain(self.v0.as_mut().map(Setting::v0))
+        .collect()
     }
 
     pub(super) fn apply(&self, pass: Pass<'_>) {

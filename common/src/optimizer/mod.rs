@@ -192,9 +192,11 @@ impl Optimizer {
     /// [`state_names`](Self::state_names).
     pub fn initial_state(&self) -> Vec<f32> {
         match self {
-            Self::FedAdagrad(FedAdagrad { tau, .. })
-            | Self::FedAdam(FedAdam { tau, .. })
-            | Self::FedYogi(FedYogi { tau, .. }) => vec![0.0, fedadam::initial_second(*tau)],
+            Self::FedAdagrad(FedAdagrad { tau, v0, .. })
+            | Self::FedAdam(FedAdam { tau, v0, .. })
+            | Self::FedYogi(FedYogi { tau, v0, .. }) => {
+                vec![0.0, v0.map_or(fedadam::initial_second(*tau), |v0| v0 as f32)]
+            }
             _ => vec![0.0; self.state_vectors()],
         }
     }
@@ -224,6 +226,16 @@ impl Optimizer {
             .into_iter()
             .find(|setting| setting.name == "weight_decay")
             .map(|setting| setting.value)
+    }
+
+    /// Its optional setting `v0`, if it has one. That is among its [`settings`](Self::settings) only while it is set.
+    fn v0_mut(&mut self) -> Option<&mut Option<f64>> {
+        match self {
+            Self::FedAdagrad(FedAdagrad { v0, .. })
+            | Self::FedAdam(FedAdam { v0, .. })
+            | Self::FedYogi(FedYogi { v0, .. }) => Some(v0),
+            _ => None,
+        }
     }
 
     fn settings(&mut self) -> Vec<Setting<'_>> {
@@ -266,6 +278,11 @@ impl<'a> Setting<'a> {
     /// digits as f32.
     fn tau(value: &'a mut f64) -> Self {
         Self { name: "tau", value, range: 1e-18..=1e6 }
+    }
+
+    /// The second moment before the first round.
+    fn v0(value: &'a mut f64) -> Self {
+        Self { name: "v0", value, range: 0.0..=1e12 }
     }
 
     fn weight_decay(value: &'a mut f64) -> Self {

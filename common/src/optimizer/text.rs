@@ -73,6 +73,11 @@ impl FromStr for Optimizer {
 
 fn set(optimizer: &mut Optimizer, given: &str) -> Result<(), OptimizerError> {
     let name = optimizer.name();
+    let names_v0 = given.split(',').any(|text| text.split('=').next().map(str::trim) == Some("v0"));
+    let unset = optimizer.v0_mut().and_then(|v0| {
+        *v0 = names_v0.then_some(0.0);
+        (!names_v0).then_some("v0")
+    });
     let mut settings = optimizer.settings();
     let mut seen = Vec::new();
     for text in given.split(',') {
@@ -80,7 +85,7 @@ fn set(optimizer: &mut Optimizer, given: &str) -> Result<(), OptimizerError> {
         let (key, number) = text.split_once('=').ok_or_else(malformed)?;
         let (key, number) = (key.trim(), number.trim());
         let Some(at) = settings.iter().position(|setting| setting.name == key) else {
-            let known: Vec<_> = settings.iter().map(|setting| setting.name).collect();
+            let known: Vec<_> = settings.iter().map(|setting| setting.name).chain(unset).collect();
             let (setting, known) = (key.to_owned(), known.join(", "));
             return Err(OptimizerError::Setting { optimizer: name, setting, known });
         };
@@ -127,6 +132,17 @@ mod tests {
         );
         for optimizer in Optimizer::all() {
             assert_eq!(optimizer.to_string().parse(), Ok(optimizer));
+        }
+    }
+
+    #[test]
+    fn the_initial_second_moment_can_be_set() {
+        for name in ["fedadam", "fedyogi", "fedadagrad"] {
+            let (unset, set): (Optimizer, Optimizer) =
+                (name.parse().unwrap(), format!("{name}:v0=0").parse().unwrap());
+            assert_eq!((unset.initial_state(), set.initial_state()), (vec![0.0, 1e-6], vec![0.0, 0.0]));
+            assert_eq!(set.to_string().parse(), Ok(set));
+            assert_eq!(toml::from_str(&toml::to_string(&set).unwrap()), Ok(set));
         }
     }
 
