@@ -54,6 +54,7 @@ pub fn plan(model: &str, workers: u32, pushes: u64) -> anyhow::Result<Plan> {
             passes: 1.0,
             compute_threads: 1,
             interval: None,
+            share: None,
             evaluate_every: i64::MAX as u64,
             overlap: true,
         },

@@ -96,6 +96,39 @@ number!(
     Examples(u64), ""
 );
 
+number!(
+    /// A set of workers that make collective calls together.
+    GroupId(u32), "group "
+);
+
+impl GroupId {
+    /// The group of all workers.
+    pub const WORLD: Self = Self(0);
+}
+
+number!(
+    /// A period between two barriers. A run alternates between its trainings and the idle periods after them: stage
+    /// 2n is training n, and stage 2n + 1 follows it.
+    Stage(u32), ""
+);
+
+impl Stage {
+    /// The stage of the training with this index.
+    pub fn of_training(index: u32) -> Self {
+        Self(index.saturating_mul(2))
+    }
+
+    /// The index of the training that is running, or that has just finished.
+    pub fn training(self) -> u32 {
+        self.0 / 2
+    }
+
+    /// Whether the stage lies between two trainings, or after the last.
+    pub fn is_idle(self) -> bool {
+        self.0 % 2 == 1
+    }
+}
+
 /// The former name of [`MembershipVersion`].
 #[doc(hidden)]
 pub use MembershipVersion as Term;

@@ -3,6 +3,7 @@
 //!
 //! Nothing here touches a socket, a thread, a clock, a file or the environment.
 
+pub mod blob;
 pub mod codec;
 pub mod cohort;
 pub mod duration;

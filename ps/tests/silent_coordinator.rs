@@ -51,6 +51,7 @@ fn plan() -> Plan {
             evaluate_every: 100,
             overlap: true,
             interval: None,
+            share: None,
         },
         optimizer: "sgd".parse().unwrap(),
         schedule: Schedule { rate: 0.1, warm_up: 0.0, shape: Shape::Constant },
@@ -91,6 +92,7 @@ impl Control {
         let (servers, next, clients) = (Vec::new(), Resume::default(), Vec::new());
         let checkpoints = "checkpoints".to_owned();
         self.say(Body::Welcome(Welcome {
+            stage: Default::default(),
             plan,
             plan_hash,
             servers,

@@ -2,28 +2,44 @@
 //!
 //! While a call waits for the network, it releases the GIL and still handles signals.
 
+mod partition;
+mod statistics;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use numpy::{PyReadonlyArray1, PyReadwriteArray1};
+use numpy::{PyArray1, PyArrayMethods, PyReadonlyArray1, PyReadwriteArray1};
 use parking_lot::Mutex;
 use pyo3::create_exception;
 use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
-use windlass_common::ids::{ClientId, Step};
+use pyo3::types::PyBytes;
+use windlass_common::exit::FailureKind;
+use windlass_common::ids::{ClientId, WorkerId};
 use windlass_common::plan::Model;
-use windlass_common::wire::WorkerReport;
+use windlass_common::wire::{CallWork, WorkerReport};
 use windlass_worker::client::{
-    BlockingClient, ClientError, JoinOptions, Next, OverlappedPush, Timeline, Work,
+    BlockingClient, ClientError, Departure, Gathered, JoinOptions, Next, OverlappedPush, Reduce, RunWatch,
+    Timeline, Work,
 };
-use windlass_worker::emulation::{Begun, Emulation};
+
+use crate::statistics::{Joined, Pace};
 
 create_exception!(windlass, WindlassError, PyException, "The base class of Windlass errors.");
 create_exception!(windlass, Refused, WindlassError, "Windlass rejected a call, or rejected this worker.");
 create_exception!(windlass, RunEnded, WindlassError, "The run has ended, or its servers cannot be reached.");
+create_exception!(
+    windlass,
+    RolledBack,
+    RunEnded,
+    "The run has rolled back, and this process has to restart."
+);
+
+/// Bytes by rank, with `None` for a worker that has none.
+type ByRank<'py> = Vec<Option<Bound<'py, PyBytes>>>;
 
 /// How often a blocked call checks for pending Python signals.
 const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -36,92 +52,9 @@ struct Client {
     local_steps: Arc<AtomicU64>,
     timeline: Arc<Timeline>,
     pace: Mutex<Pace>,
-}
-
-/// Pads a script's steps to the duration that `--step-time` specifies.
-#[derive(Debug)]
-struct Pace {
-    emulation: Emulation,
-    begun: Begun,
-    /// Whether each push ends a step. With `--sync-every`, the script reports its local steps instead.
-    push_ends_step: bool,
-}
-
-impl Pace {
-    fn new(client: &BlockingClient) -> Self {
-        let emulation =
-            Emulation::new(client.plan(), client.worker(), Step(0)).reporting_to(client.timeline());
-        Self {
-            begun: emulation.begin(),
-            emulation,
-            push_ends_step: client.plan().training.interval.is_none(),
-        }
-    }
-
-    fn begin(&mut self) -> Begun {
-        std::mem::replace(&mut self.begun, self.emulation.begin())
-    }
-
-    fn end(&mut self) {
-        let begun = self.begin();
-        self.emulation.finish(begun);
-        self.begin();
-    }
-}
-
-/// A connected client and its worker's statistics.
-#[derive(Debug)]
-struct Joined {
-    /// A push that started during a backward pass. It must be dropped before the client, which waits for it.
-    overlapped: Option<OverlappedPush>,
-    client: BlockingClient,
-    steps: u64,
-    work: u64,
-    /// When the first pull and the latest push completed.
-    began: Option<Instant>,
-    ended: Instant,
-    /// The time spent waiting for pushes. All other time counts as computation.
-    waited: Duration,
-}
-
-impl Joined {
-    /// Runs a push and updates the statistics. A background push does not count as waiting.
-    fn push<T>(
-        &mut self,
-        examples: u32,
-        (pace, in_background): (&Mutex<Pace>, bool),
-        call: impl FnOnce(&mut BlockingClient) -> Result<T, ClientError>,
-    ) -> Result<T, ClientError> {
-        if let pace @ Pace { push_ends_step: true, .. } = &mut *pace.lock() {
-            pace.end();
-        }
-        let before = Instant::now();
-        let pushed = call(&mut self.client)?;
-        self.ended = Instant::now();
-        if !in_background {
-            self.waited += self.ended - before;
-            pace.lock().begin();
-        }
-        self.steps += 1;
-        self.work += u64::from(examples);
-        Ok(pushed)
-    }
-
-    /// The worker's statistics. The client adds its own network measurements.
-    fn report(&self) -> WorkerReport {
-        let active = self.began.map_or(Duration::ZERO, |began| self.ended.saturating_duration_since(began));
-        WorkerReport {
-            steps: self.steps,
-            work: self.work,
-            compute_us: micros(active.saturating_sub(self.waited)),
-            active_us: micros(active),
-            ..WorkerReport::default()
-        }
-    }
-}
-
-fn micros(time: Duration) -> u64 {
-    time.as_micros().try_into().unwrap_or(u64::MAX)
+    watch: Arc<RunWatch>,
+    /// The highest number of workers.
+    ranks: usize,
 }
 
 /// Resolves when a signal handler has raised an exception, and leaves that exception pending.
@@ -149,6 +82,7 @@ fn exception(error: &ClientError) -> PyErr {
         | ClientError::Forked { .. }
         | ClientError::Plan(_)
         | ClientError::PlanHash => Refused::new_err(text),
+        ClientError::RolledBack => RolledBack::new_err(text),
         _ => RunEnded::new_err(text),
     }
 }
@@ -193,7 +127,16 @@ impl Client {
             Some(joined) => call(joined),
             None => Err(ClientError::Ended("this worker has already left the run".into())),
         });
-        to_python(py, result)
+        to_python(py, result.map_err(|error| self.watch.explain(error)))
+    }
+
+    /// The result of a collective call: the contributions by rank, and the signals.
+    fn by_rank<'py>(&self, py: Python<'py>, gathered: Gathered) -> (ByRank<'py>, u8) {
+        let mut by_rank = vec![None; self.ranks];
+        for (worker, bytes) in gathered.contributions {
+            by_rank[worker.index()] = Some(PyBytes::new(py, &bytes));
+        }
+        (by_rank, gathered.signals.bits())
     }
 }
 
@@ -220,10 +163,9 @@ impl Client {
             return Err(Refused::new_err(split_hint(&message)));
         }
         let local_steps = client.local_steps().unwrap_or_default();
-        let (began, ended, waited) = (None, Instant::now(), Duration::ZERO);
+        let (watch, ranks) = (Arc::clone(client.watch()), client.plan().cluster.workers_max() as usize);
         let (timeline, pace) = (Arc::clone(client.timeline()), Mutex::new(Pace::new(&client)));
-        let joined = Joined { overlapped: None, client, steps: 0, work: 0, began, ended, waited };
-        Ok(Self { inner: Mutex::new(Some(joined)), local_steps, timeline, pace })
+        Ok(Self { inner: Mutex::new(Some(Joined::new(client))), local_steps, timeline, pace, watch, ranks })
     }
 
     /// The federated clients that this worker must train in the current round.
@@ -247,7 +189,8 @@ impl Client {
         })
     }
 
-    /// Pushes a gradient without pulling parameters.
+    /// Pushes a gradient without pulling parameters. `lr` overrides the plan's learning rate.
+    #[pyo3(signature = (gradient, examples, loss, of_client, lr=None))]
     fn push(
         &self,
         py: Python<'_>,
@@ -255,11 +198,13 @@ impl Client {
         examples: u32,
         loss: f32,
         of_client: u32,
+        lr: Option<f32>,
     ) -> PyResult<()> {
         let from = gradient.as_slice()?;
         let work = Work { client: ClientId(of_client), examples, work: examples.into(), loss };
         self.call(py, |joined| {
             joined.push(examples, (&self.pace, false), |client| {
+                client.set_rate(lr)?;
                 let mut gradient = client.gradient();
                 gradient.copy_from_slice(from);
                 client.push(gradient, work).map(drop)
@@ -330,6 +275,137 @@ impl Client {
         self.call(py, |joined| joined.client.result(values).map(step))
     }
 
+    /// Writes the weighted mean of all workers' concatenated pieces to `out`, which may overlap them. Returns the notes
+    /// by rank, and the signals. `work` is the examples, their loss, and whether the call completes a step.
+    #[pyo3(signature = (pieces, out, weight, tag, note=&[][..], is_gradient=false, work=None))]
+    #[expect(clippy::too_many_arguments, reason = "this is the Python signature")]
+    fn reduce<'py>(
+        &self,
+        py: Python<'py>,
+        mut pieces: Vec<PyReadonlyArray1<'py, f32>>,
+        out: Bound<'py, PyArray1<f32>>,
+        weight: f64,
+        tag: &str,
+        note: &[u8],
+        is_gradient: bool,
+        work: Option<(u32, f32, bool)>,
+    ) -> PyResult<(ByRank<'py>, u8)> {
+        let mut copies = Vec::new();
+        if out.try_readwrite().is_err() {
+            copies = pieces.drain(..).map(|piece| piece.as_array().to_vec()).collect();
+        }
+        let mut out = out.try_readwrite()?;
+        let borrowed = pieces.iter().map(|piece| piece.as_slice()).collect::<Result<Vec<_>, _>>()?;
+        let pieces = Vec::from_iter(borrowed.into_iter().chain(copies.iter().map(Vec::as_slice)));
+        let work = work.map(|(examples, loss, is_step)| CallWork { examples, loss, is_step });
+        let (input, out) = (Reduce { pieces: &pieces, weight, note, is_gradient, work }, out.as_slice_mut()?);
+        let gathered =
+            self.call(py, |joined| joined.wait(&self.pace, work, |client| client.reduce(input, out, tag)))?;
+        Ok(self.by_rank(py, gathered))
+    }
+
+    /// Sends bytes to the receivers, by default all workers. Returns every worker's bytes by rank, and the signals.
+    #[pyo3(signature = (data, tag, receivers=None))]
+    fn gather<'py>(
+        &self,
+        py: Python<'py>,
+        data: &[u8],
+        tag: &str,
+        receivers: Option<Vec<u32>>,
+    ) -> PyResult<(ByRank<'py>, u8)> {
+        let receivers = receivers.map(|ranks| Vec::from_iter(ranks.into_iter().map(WorkerId)));
+        let gather = |client: &mut BlockingClient| client.gather(data, receivers.as_deref(), tag);
+        let gathered = self.call(py, |joined| joined.wait(&self.pace, None, gather))?;
+        Ok(self.by_rank(py, gathered))
+    }
+
+    /// The codec state of gradient reduces, for a checkpoint. It is empty if the codec has none.
+    fn residuals<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyBytes>> {
+        Ok(PyBytes::new(py, &self.call(py, |joined| joined.client.residuals())?))
+    }
+
+    /// Restores what `residuals` returned. Empty bytes reset the state.
+    fn restore_residuals(&self, py: Python<'_>, residuals: &[u8]) -> PyResult<()> {
+        self.call(py, |joined| joined.client.restore_residuals(residuals))
+    }
+
+    /// Replaces the servers' parameters, and the script's state unless that is None.
+    #[pyo3(signature = (values, state=None))]
+    fn publish(
+        &self,
+        py: Python<'_>,
+        values: PyReadonlyArray1<'_, f32>,
+        state: Option<&[u8]>,
+    ) -> PyResult<()> {
+        let values = values.as_slice()?;
+        self.call(py, |joined| joined.wait(&self.pace, None, |client| client.publish(values, state)))
+    }
+
+    /// Fetches the servers' current parameters in exact f32. Returns the script's state.
+    fn fetch<'py>(
+        &self,
+        py: Python<'py>,
+        mut values: PyReadwriteArray1<'_, f32>,
+    ) -> PyResult<Bound<'py, PyBytes>> {
+        let values = values.as_slice_mut()?;
+        let state = self.call(py, |joined| joined.wait(&self.pace, None, |client| client.fetch(values)))?;
+        Ok(PyBytes::new(py, &state))
+    }
+
+    /// Reports that this worker has finished a training, and waits until all have.
+    fn finish_training(&self, py: Python<'_>, index: u32) -> PyResult<()> {
+        self.call(py, |joined| joined.client.finish_training(index, joined.report()))
+    }
+
+    /// Waits until all workers begin a further training.
+    fn begin_training(&self, py: Python<'_>, index: u32) -> PyResult<()> {
+        self.call(py, |joined| {
+            joined.client.begin_training(index, joined.report())?;
+            joined.resume(&self.pace);
+            Ok(())
+        })
+    }
+
+    /// The index of the run's current training, or of the one that has just finished.
+    fn training(&self) -> u32 {
+        self.watch.stage().training()
+    }
+
+    /// Whether the run is between two trainings, or after the last.
+    fn is_idle(&self) -> bool {
+        self.watch.stage().is_idle()
+    }
+
+    /// Stores this worker's latest value under a key. Returns every worker's by rank, without waiting for them.
+    fn post<'py>(&self, py: Python<'py>, key: &str, value: &[u8]) -> PyResult<ByRank<'py>> {
+        let values = self.call(py, |joined| joined.client.post(key, value))?;
+        Ok(values.into_iter().map(|value| value.map(|bytes| PyBytes::new(py, &bytes))).collect())
+    }
+
+    /// Whether an observer has asked the workers to stop training.
+    fn is_stopping(&self) -> bool {
+        self.watch.is_stopping()
+    }
+
+    /// Blocks until this worker's part in the run is over. Returns whether its process has to restart.
+    fn watch(&self, py: Python<'_>) -> PyResult<bool> {
+        // Only the main thread handles signals. Others stay detached, also while the interpreter shuts down.
+        let threading = py.import("threading")?;
+        let is_main = threading.call_method0("main_thread")?.is(threading.call_method0("current_thread")?);
+        let within = if is_main { SIGNAL_CHECK_INTERVAL } else { Duration::MAX };
+        loop {
+            if let Some(departure) = py.detach(|| self.watch.wait(within)) {
+                return Ok(departure == Departure::RolledBack);
+            }
+            py.check_signals()?;
+        }
+    }
+
+    /// Reports that a client will not push in the current round.
+    fn drop_out(&self, py: Python<'_>, client: u32) -> PyResult<()> {
+        self.call(py, |joined| joined.client.drop_out(ClientId(client)))
+    }
+
     /// Records that training starts waiting for a background push.
     fn catch_up(&self) {
         self.timeline.catches_up(Instant::now());
@@ -355,19 +431,37 @@ impl Client {
 
     /// Leaves a run that is over.
     fn leave(&self, py: Python<'_>) -> PyResult<()> {
-        let Some(joined) = self.inner.lock().take() else { return Ok(()) };
+        let Some(joined) = py.detach(|| self.inner.lock().take()) else { return Ok(()) };
         let report = WorkerReport { finished: true, ..joined.report() };
         let left = py.detach(|| joined.client.leave(report));
-        to_python(py, left)
+        to_python(py, left.map_err(|error| self.watch.explain(error)))
     }
 
-    /// Fails the run for all workers, with a reason.
-    fn abort(&self, py: Python<'_>, reason: String) -> PyResult<()> {
-        let Some(Joined { overlapped, client, .. }) = self.inner.lock().take() else { return Ok(()) };
+    /// Fails the run for all workers, with a reason. `diverged` marks it as a failure of the training itself.
+    #[pyo3(signature = (reason, diverged=false))]
+    fn abort(&self, py: Python<'_>, reason: String, diverged: bool) -> PyResult<()> {
+        let Some(Joined { overlapped, client, .. }) = py.detach(|| self.inner.lock().take()) else {
+            return Ok(());
+        };
         drop(overlapped);
-        let aborted = py.detach(|| client.abort(reason));
-        to_python(py, aborted)
+        let aborted = py.detach(|| client.abort_as(reason, diverged.then_some(FailureKind::Diverged)));
+        to_python(py, aborted.map_err(|error| self.watch.explain(error)))
     }
+}
+
+/// Partitions examples by their labels. Returns the indices of each client's examples.
+#[pyfunction(name = "partition")]
+fn partition_examples<'py>(
+    py: Python<'py>,
+    spec: &str,
+    labels: PyReadonlyArray1<'py, u32>,
+    seed: u64,
+    clients: u32,
+) -> PyResult<Vec<Bound<'py, PyArray1<u32>>>> {
+    let labels = labels.as_array().to_vec();
+    let parts = py.detach(|| partition::by_labels(spec, &labels, seed, clients));
+    let parts = parts.map_err(|message| Refused::new_err(split_hint(&message)))?;
+    Ok(parts.into_iter().map(|indices| PyArray1::from_vec(py, indices)).collect())
 }
 
 #[pymodule(gil_used = false)]
@@ -376,5 +470,7 @@ fn _windlass(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("WindlassError", py.get_type::<WindlassError>())?;
     module.add("Refused", py.get_type::<Refused>())?;
     module.add("RunEnded", py.get_type::<RunEnded>())?;
+    module.add("RolledBack", py.get_type::<RolledBack>())?;
+    module.add_function(wrap_pyfunction!(partition_examples, module)?)?;
     module.add_class::<Client>()
 }

@@ -8,7 +8,7 @@ use windlass_ps_core::coordinator::{Restore, RunState};
 use windlass_ps_core::shard::ShardState;
 use windlass_tests::cluster::{Entry, constant, fedavg, local};
 use windlass_tests::seeds::{all_seeds, seeds};
-use windlass_tests::sim::{Config, Counts, Launcher, kind, play, verified};
+use windlass_tests::sim::{Config, Counts, Launcher, kind, play, scripts, verified};
 
 #[test]
 fn whatever_goes_wrong_a_run_is_right_or_fails_by_name() {
@@ -97,6 +97,42 @@ fn a_run_goes_on_with_the_step_that_its_shards_have_open() {
 #[test]
 fn who_was_told_of_the_end_trains_again_on_copies_of_a_run_that_went_back() {
     assert_eq!(verified(&Config::drawn(216_239_057), false).run.stop, Stop::Completed);
+}
+
+#[test]
+fn a_standby_that_takes_over_after_a_rollback_has_no_residuals() {
+    // The worker gets the checkpoint's residual from four shards, and none from the two that were promoted.
+    let played = verified(&Config::drawn(742_887_103), false);
+    assert!(played.counts.of("left out and lost") > 0, "the seed draws another run: find one that shows it");
+}
+
+#[test]
+fn scripts_match_their_oracle_whatever_goes_wrong() {
+    let mut counts = Counts::default();
+    for seed in seeds(400) {
+        let config = scripts::Config::drawn(seed);
+        println!("{config}");
+        counts.merge(&scripts::verified(&config, false));
+    }
+    println!("{counts}");
+    for what in [
+        "script calls",
+        "script calls without a worker",
+        "script calls that overflow",
+        "script mismatches",
+        "script messages",
+        "script streams broken",
+        "script duplicates",
+        "script workers killed",
+        "script servers killed",
+        "script restarts in the middle",
+        "script publications",
+        "script checkpoints",
+        "script trainings begun",
+        "script exits while idle",
+    ] {
+        assert!(counts.of(what) > 5 || !all_seeds(), "{what} has happened {} times", counts.of(what));
+    }
 }
 
 #[test]

@@ -155,7 +155,8 @@ impl Observer {
 }
 
 impl StatusStream {
-    /// Ends a run with federated rounds after the open one.
+    /// Ends training early. A run of federated clients ends after the open round. The workers of a script, and those
+    /// of a run without rounds, are asked to stop: see [`RunWatch::is_stopping`](crate::client::RunWatch::is_stopping).
     ///
     /// # Errors
     /// If the coordinator is gone, or takes nothing for too long.
@@ -270,8 +271,8 @@ async fn join(
         return Err(ClientError::WrongRole { expected: "an observer", found: identity.role() });
     }
     let endpoint = Endpoint::client(identity, &Limits::default())?;
-    let run_ends = Arc::default();
-    let session = ControlStream::join(&endpoint, coordinator, joining, within, patience, &run_ends).await?;
+    let watch = Arc::default();
+    let session = ControlStream::join(&endpoint, coordinator, joining, within, patience, &watch).await?;
     Ok((endpoint, session))
 }
 

@@ -160,6 +160,7 @@ fn describe(wait: &Wait) -> String {
         Wait::Slowest { clock, needed, .. } => {
             format!("{named}, {} behind", counted(needed.0.saturating_sub(clock.0), "step"))
         }
+        Wait::Call { tag, .. } => format!("{named}, while {tag}"),
         Wait::Result { .. } => format!("{named} to finish"),
     }
 }

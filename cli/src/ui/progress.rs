@@ -191,6 +191,7 @@ impl ProgressReporter {
     fn position(&self, status: &Status) -> String {
         let epochs = |examples: u64| format!("{:.2}", examples as f64 / self.examples_per_epoch as f64);
         let position = match (status.rounds_target, status.examples_target.0) {
+            (0, 0) if status.rounds > 0 => format!("round {}", grouped(status.rounds)),
             (0, 0) => format!("{} examples", grouped(status.examples.0)),
             (0, total) => {
                 format!(

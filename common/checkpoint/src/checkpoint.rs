@@ -158,6 +158,30 @@ impl Checkpoint {
         Ok(found)
     }
 
+    /// Reads the script's state from byte `start` on into `out`, whatever files it is spread over.
+    ///
+    /// # Errors
+    /// If a file is damaged.
+    ///
+    /// # Panics
+    /// If the state ends before `out` is full. [`Manifest::script_bytes`] is its length.
+    pub fn read_script_state(&self, start: usize, out: &mut [u8]) -> Result<(), Damage> {
+        let (end, mut file_start) = (start + out.len(), 0);
+        assert!(end as u64 <= self.manifest.script_bytes(), "the script's state has {end} bytes");
+        for (number, file) in self.manifest.files.iter().enumerate() {
+            let file_end = file_start + file.script_bytes as usize;
+            let (from, to) = (start.max(file_start), end.min(file_end));
+            if from < to {
+                let opened = self.opened(number)?;
+                let part = &opened.script_state(file)?[from - file_start..to - file_start];
+                out[from - start..to - start].copy_from_slice(part);
+            }
+            file_start = file_end;
+        }
+        self.release();
+        Ok(())
+    }
+
     /// Frees the file that was read last.
     pub fn release(&self) {
         *self.last.lock().unwrap_or_else(PoisonError::into_inner) = None;

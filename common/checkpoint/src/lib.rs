@@ -36,5 +36,7 @@ pub use manifest::{Manifest, write_manifest};
 pub use name::{folder, manifest_file, parts, shard_file};
 #[cfg(feature = "object-store")]
 pub use remote::ObjectStore;
-pub use shard_file::{LeftPart, ShardFile, SliceEntry, SlicePart, write_shard};
+pub use shard_file::{
+    LeftPart, ShardFile, SliceEntry, SlicePart, write_shard, write_shard_with_script_state,
+};
 pub use store::{Store, open};

@@ -1,6 +1,6 @@
 //! Writes and reads the manifest, which makes a folder a checkpoint.
 //!
-//! The file is one line `windlass checkpoint 1 <bytes of the body> <XXH3 of the body, 128 bits in
+//! The file is one line `windlass checkpoint 2 <bytes of the body> <XXH3 of the body, 128 bits in
 //! hexadecimal>`, then the body in JSON. Only the exact line that would be written for a body is accepted.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +14,9 @@ use crate::store::Store;
 
 const MAGIC: &str = "windlass checkpoint ";
 /// The number of the format. It is raised when the files or the meaning of a field change.
-const FORMAT: u64 = 1;
+const FORMAT: u64 = 2;
+/// The oldest format that is read. It has no script state.
+const FORMAT_MIN: u64 = 1;
 
 /// The run and state that a checkpoint belongs to, and its files.
 #[derive(Serialize, Deserialize, Clone, Debug, PartialEq)]
@@ -59,6 +61,11 @@ impl Manifest {
     /// The bytes of all shards' files.
     pub fn bytes(&self) -> u64 {
         self.files.iter().fold(0, |sum, file| sum.saturating_add(file.bytes))
+    }
+
+    /// The length of the script's state, in bytes.
+    pub fn script_bytes(&self) -> u64 {
+        self.files.iter().fold(0, |sum, file| sum.saturating_add(file.script_bytes))
     }
 
     /// Checks that the checkpoint holds these variables, with this many values each, and no others.
@@ -181,11 +188,12 @@ impl Manifest {
         else {
             return Err(shape());
         };
-        if format != FORMAT.to_string() {
+        let Some(format) = (FORMAT_MIN..=FORMAT).find(|known| known.to_string() == format) else {
             return Err(malformed(format!(
-                "the manifest has format {format:?}, but this version of Windlass reads format {FORMAT}"
+                "the manifest has format {format:?}, but this version of Windlass reads formats {FORMAT_MIN} \
+                 to {FORMAT}"
             )));
-        }
+        };
         let right: u64 = length.parse().map_err(|_| shape())?;
         if body.len() as u64 != right {
             let line = head.len() as u64;
@@ -196,7 +204,7 @@ impl Manifest {
         if found != hash {
             return Err(Damage::Checksum { file: file.to_owned(), found, right: hash.to_owned() });
         }
-        if head != header(body).as_bytes() {
+        if head != header(format, body).as_bytes() {
             return Err(shape());
         }
         serde_json::from_slice(body)
@@ -204,8 +212,8 @@ impl Manifest {
     }
 }
 
-fn header(body: &[u8]) -> String {
-    format!("{MAGIC}{FORMAT} {} {}\n", body.len(), hex(xxhash_rust::xxh3::xxh3_128(body)))
+fn header(format: u64, body: &[u8]) -> String {
+    format!("{MAGIC}{format} {} {}\n", body.len(), hex(xxhash_rust::xxh3::xxh3_128(body)))
 }
 
 /// Writes the manifest, and with it the checkpoint. All files must have been written before.
@@ -218,5 +226,5 @@ pub fn write_manifest(store: &dyn Store, manifest: &Manifest) -> Result<(), Stor
     let unsound = |why: String| StoreError::Unsound { name: name.clone(), why };
     manifest.check().map_err(|damage| unsound(damage.to_string()))?;
     let body = serde_json::to_vec(manifest).map_err(|error| unsound(error.to_string()))?;
-    store.put(&name, &[header(&body).as_bytes(), &body])
+    store.put(&name, &[header(FORMAT, &body).as_bytes(), &body])
 }

@@ -3,6 +3,7 @@
 //! The file is a safetensors file. Slice `start` of variable `v` is the tensor `values/<start>/v`, and the
 //! optimizer's state `s` of it is `state/<s>/<start>/v`; both are vectors of f32 of the same length. A
 //! residual is `left/<name>`: a vector over all slices of the file end to end, in the order of the manifest.
+//! The file's part of a script's state is the vector of bytes `script-state`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +20,8 @@ use crate::store::Store;
 const HEADER_BYTES_MAX: usize = 100_000_000;
 /// The names of residuals' tensors begin with this.
 const LEFT: &str = "left/";
+/// The name of the tensor with the file's part of the script's state.
+const SCRIPT_STATE: &str = "script-state";
 /// Bytes of the header's length, which comes first.
 const PREFIX_BYTES: usize = 8;
 
@@ -74,6 +77,13 @@ pub struct ShardFile {
     pub xxh3: String,
     /// The slices in it.
     pub slices: Vec<SliceEntry>,
+    /// The length of its part of the script's state. The parts of all files, in order, are the whole state.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub script_bytes: u64,
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 /// Writes a shard's slices and residuals as a file of the checkpoint of this number. Returns its entry for
@@ -95,6 +105,24 @@ pub fn write_shard(
     shard: u32,
     slices: &[SlicePart<'_>],
     left: &[LeftPart<'_>],
+) -> Result<ShardFile, StoreError> {
+    write_shard_with_script_state(store, number, shard, slices, left, &[])
+}
+
+/// As [`write_shard`], with this shard's part of a script's opaque state.
+///
+/// # Errors
+/// As [`write_shard`].
+///
+/// # Panics
+/// As [`write_shard`].
+pub fn write_shard_with_script_state(
+    store: &dyn Store,
+    number: u64,
+    shard: u32,
+    slices: &[SlicePart<'_>],
+    left: &[LeftPart<'_>],
+    script_state: &[u8],
 ) -> Result<ShardFile, StoreError> {
     let name = name::shard_file(number, shard);
     let mut tensors = Vec::new();
@@ -128,6 +156,11 @@ pub fn write_shard(
         add(format!("{LEFT}{name}"), values);
         data.push(bytemuck::cast_slice(values));
     }
+    if !script_state.is_empty() {
+        let (shape, data_offsets) = (vec![script_state.len()], (end, end + script_state.len()));
+        tensors.push((SCRIPT_STATE.to_owned(), TensorInfo { dtype: Dtype::U8, shape, data_offsets }));
+        data.push(script_state);
+    }
     let distinct: BTreeSet<&str> = tensors.iter().map(|(name, _)| name.as_str()).collect();
     assert_eq!(distinct.len(), tensors.len(), "a slice or state is there twice");
     let header = header(tensors).map_err(|why| StoreError::Unsound { name: name.clone(), why })?;
@@ -148,6 +181,7 @@ pub fn write_shard(
         bytes: parts.iter().map(|part| part.len() as u64).sum(),
         xxh3: hex(hash.digest128()),
         slices: slices.iter().map(entry).collect(),
+        script_bytes: script_state.len() as u64,
     })
 }
 
@@ -233,7 +267,19 @@ impl Opened {
         Ok(&self.bytes[self.data + start..self.data + end])
     }
 
-    /// Checks that the file holds these slices, residuals and nothing else. Adds each variable's states to
+    /// The file's part of the script's state.
+    pub(crate) fn script_state(&self, file: &ShardFile) -> Result<&[u8], Damage> {
+        let offsets = self.metadata.info(SCRIPT_STATE).map(|info| info.data_offsets);
+        let (start, end) = offsets.unwrap_or_default();
+        if (end - start) as u64 != file.script_bytes {
+            let why = format!("tensor {SCRIPT_STATE} does not have {} bytes", file.script_bytes);
+            return Err(Damage::malformed(&self.name, why));
+        }
+        Ok(&self.bytes[self.data + start..self.data + end])
+    }
+
+    /// Checks that the file holds these slices, residuals, the script's state and nothing else.
+    /// Adds each variable's states to
     /// `states`, since all slices of a variable must have the same ones.
     pub(crate) fn check(
         &self,
@@ -246,8 +292,9 @@ impl Opened {
             self.floats(&Kind::Values, slice)?;
             slices.insert((slice.start, &slice.variable), (slice, BTreeSet::new()));
         }
+        self.script_state(file)?;
         let names = self.metadata.offset_keys();
-        for name in &names {
+        for name in names.iter().filter(|name| *name != SCRIPT_STATE) {
             if let Some(left) = name.strip_prefix(LEFT) {
                 self.floats_left(left, file)?;
                 continue;

@@ -85,6 +85,23 @@ where
     Ok(())
 }
 
+/// As [`weighted_mean`], with positive weights that need not be whole numbers. Whole weights give the same result
+/// there and here. Without contributions the mean is zero.
+///
+/// # Panics
+/// If a contribution is shorter than `mean`.
+pub fn mean_by_weight(contributions: &[(&[f32], f64)], mean: &mut [f32]) {
+    match contributions {
+        [] => mean.fill(0.0),
+        [(only, _)] => mean.copy_from_slice(only),
+        _ => {
+            let total: f64 = contributions.iter().map(|(_, weight)| weight).sum();
+            let terms = contributions.iter().map(|&(values, weight)| Term { values, factor: weight as f32 });
+            combine(terms, total as f32, mean);
+        }
+    }
+}
+
 /// The sum of the counts, if there is a mean.
 fn check<'a>(
     contributions: impl Iterator<Item = Contribution<'a>>,

@@ -9,6 +9,7 @@ mod log;
 mod mode;
 mod partition;
 mod schema;
+mod share;
 
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +26,7 @@ pub use log::LogKeeps;
 pub use mode::{COMPENSATED_MAX, Membership, Mode, POLYNOMIAL_EXPONENT, Stale, StalenessScaling};
 pub use partition::{DIRICHLET_CLASS_DRAWS_MAX, DIRICHLET_CLASS_EXAMPLES_MIN, Partition, PartitionError};
 pub use schema::{Decimal, Scale, Schema};
+pub use share::Share;
 
 use crate::codec::{Codec, Patch};
 use crate::cohort::ClientAssignment;
@@ -35,7 +37,7 @@ use crate::placement::{Placement, PlacementError};
 use crate::schedule::Schedule;
 
 /// The version of the plan's text.
-pub const FORMAT: u32 = 3;
+pub const FORMAT: u32 = 4;
 /// The oldest version that is read. A plan keeps its version: one without a schema has none, and its data are
 /// read as they were when it was made.
 pub const FORMAT_MIN: u32 = 2;
@@ -177,6 +179,9 @@ pub struct Training {
     /// How long the script of a worker trains by itself before it pushes what has changed; without this, one step.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interval: Option<Interval>,
+    /// The strategy of a user's script. `None` for built-in models, `train_clients` and plans before format 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub share: Option<Share>,
 }
 
 /// The time between two pushes of a worker that trains by itself.
@@ -372,6 +377,11 @@ impl Plan {
                 "a schema requires format 3, but the plan has format {format}"
             )));
         }
+        if format < 4 && plan.training.share.is_some() {
+            return Err(PlanError::Text(format!(
+                "a strategy requires format 4, but the plan has format {format}"
+            )));
+        }
         plan.check()?;
         Ok(plan)
     }
@@ -462,7 +472,8 @@ impl Plan {
 
     /// Whether the training is over when all workers have done their part, and not before.
     pub fn is_open(&self) -> bool {
-        self.training.passes.is_infinite() && !matches!(self.mode, Mode::Fedavg(_))
+        let has_rounds = matches!(self.mode, Mode::Fedavg(_)) && self.training.share.is_none();
+        self.training.passes.is_infinite() && !has_rounds
     }
 
     /// The number of applied examples at which the training ends; 0 if it ends after rounds.
@@ -481,7 +492,12 @@ impl Plan {
 
     /// The client assignment when the training begins with these workers.
     pub fn hosts(&self, members: &[WorkerId]) -> ClientAssignment {
+        // A script's worker trains on its own data, so no other worker can take over its client.
+        let is_script = self.training.share.is_some()
+            && self.mode.local().is_some()
+            && self.clients.count == self.cluster.workers_max();
         match self.clients.partition {
+            _ if is_script => ClientAssignment::own(self.clients.count),
             Partition::Own => ClientAssignment::own(self.clients.count),
             _ => ClientAssignment::dealt(self.clients.count, members),
         }

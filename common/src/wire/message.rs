@@ -5,15 +5,17 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::collective::{CallId, Chunk, ChunkResult};
 use super::profile::Profile;
 use super::reject::Reject;
 use super::replica::{LogEntry, Replicas};
+use super::script::{Answer, PublicationId, Question, StageInfo, WorkCounts};
 use super::status::Status;
 use crate::codec::Codec;
 use crate::exit::FailureKind;
 use crate::ids::{
-    ClientId, Examples, Incarnation, Lineage, MembershipVersion, RunId, Sequence, ServerId, ShardId, Step,
-    Version, WorkerId,
+    ClientId, Examples, Incarnation, Lineage, MembershipVersion, RunId, Sequence, ServerId, ShardId, Stage,
+    Step, Version, WorkerId,
 };
 use crate::records::Overruns;
 
@@ -87,7 +89,9 @@ pub enum Body {
     ShutDown,
     /// A client of this worker has dropped out of a round, which need not wait for it.
     Dropped { client: ClientId, step: Step },
-    /// An observer wants the open round to be the last.
+    /// A worker's request. The coordinator replies with a [`Body::Answer`] of the same number.
+    Ask { number: u64, question: Question },
+    /// An observer wants training to end early: the open round is the last, or the workers are told to stop.
     Conclude,
     /// An observer asks for a checkpoint. Its outcome is in the status.
     Checkpoint,
@@ -122,6 +126,10 @@ pub enum Body {
     Sample,
     /// The run is about to end, after a last checkpoint. Workers that are told to end stay until then.
     Ending,
+    /// The answer to a worker's [`Body::Ask`].
+    Answer { number: u64, answer: Result<Answer, Reject> },
+    /// An observer has asked the workers to stop training and finish normally.
+    Stopping,
     /// The run has ended, and every process leaves.
     Stop(Stop),
     /// The status of the run.
@@ -144,6 +152,25 @@ pub enum Body {
     /// All residuals for this checkpoint have been sent. With `has_gone_on` the worker no longer has them,
     /// since a later push has counted.
     ResidualsSent { checkpoint: u64, has_gone_on: bool },
+
+    // Between a worker and a shard, on a stream for collectives, publications and fetches.
+    /// The first frame of the stream. It names the shard that the stream is for.
+    OpenCalls { shard: ShardId },
+    /// A chunk of a collective call; its payload follows.
+    Chunk(Box<Chunk>),
+    /// The result of a chunk; its payload follows.
+    ChunkResult(Box<ChunkResult>),
+    /// The call has failed, for every member alike.
+    CallFailed { call: CallId, reason: Reject },
+    /// The shard's part of a publication, which takes effect with [`Order::Assign`]. The payload holds every slice
+    /// of the shard as f32, and then the shard's part of a state of `state_bytes`, if there is one.
+    Upload { number: u64, state_bytes: Option<u64>, payload_bytes: u64 },
+    /// The shard has the upload. Only the counts of shard 0 are current.
+    Uploaded { counts: WorkCounts },
+    /// Asks for the shard's parameters and state, as soon as the run has started.
+    Fetch,
+    /// The answer to that, with a payload like that of [`Body::Upload`].
+    Fetched { publication: PublicationId, state_bytes: u64, payload_bytes: u64 },
 
     // From the primary of a shard to its standby, on a stream of its own, and back.
     /// The first frame of the stream: the shard, and the number of this replication log within the lineage.
@@ -322,13 +349,17 @@ pub enum Wait {
     Slowest { worker: WorkerId, clock: Step, needed: Step },
     /// There is no result yet, because these workers still train.
     Result { training: Vec<WorkerId> },
+    /// A collective call with this tag lacks the contributions of these workers.
+    Call { tag: String, missing: Vec<WorkerId> },
 }
 
 impl Wait {
     /// The workers that are waited for.
     pub fn workers(&self) -> &[WorkerId] {
         match self {
-            Self::Pushes { missing, .. } | Self::Result { training: missing } => missing,
+            Self::Pushes { missing, .. }
+            | Self::Call { missing, .. }
+            | Self::Result { training: missing } => missing,
             Self::Slowest { worker, .. } => std::slice::from_ref(worker),
             Self::Start | Self::Close { .. } | Self::Cohort { .. } => &[],
         }
@@ -369,6 +400,18 @@ pub enum Order {
     Cut { checkpoint: u64, before: Vec<(WorkerId, Sequence)> },
     /// The checkpoint is not taken, and the shard goes on.
     GoOn { checkpoint: u64 },
+    /// As [`Order::Done`], for a worker that waits at a barrier. Checkpoints no longer need its residuals.
+    Finished { worker: WorkerId },
+    /// The run enters this stage, in which no worker is done yet.
+    Enter { stage: Stage },
+    /// A worker's upload replaces the parameters, and the script's state if it has one.
+    Assign { worker: WorkerId, upload: u64, publication: PublicationId, counts: WorkCounts },
+    /// Asks for [`Report::Flushed`].
+    Flush { number: u64 },
+    /// To shard 0 of an averaging run: a checkpoint is wanted. It reports [`Report::RestartPoint`].
+    WantCheckpoint,
+    /// To shard 0 of an averaging run: training is to stop.
+    WantStop,
 }
 
 /// A worker that takes part.
@@ -437,6 +480,11 @@ pub enum Report {
     Taken { checkpoint: u64 },
     /// The shard's part of the checkpoint is in the store and described in JSON, or the reason why it is not.
     Kept { checkpoint: u64, part: Result<String, String> },
+    /// The shard has executed every order before this [`Order::Flush`], and has sent its reports until then.
+    Flushed { number: u64 },
+    /// Shard 0 of an averaging run has a new publication with state, or a checkpoint is wanted and the last one is
+    /// still current. With `is_wanted` it is to become a checkpoint.
+    RestartPoint { is_wanted: bool },
     /// The standby of the shard is complete from now on.
     Replicated,
     /// The standby of the shard could not be filled, which is tried again.
@@ -516,6 +564,8 @@ pub struct Welcome {
     pub checkpoints: String,
     /// For a server, the state that its shards begin with.
     pub begins: Begins,
+    /// The stage of the run.
+    pub stage: StageInfo,
 }
 
 /// The state that shards begin with, when a run begins or goes on in a new lineage.

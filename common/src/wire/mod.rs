@@ -1,9 +1,11 @@
 //! Encodes and decodes messages, and trusts nothing that arrives.
 
+mod collective;
 mod message;
 mod profile;
 mod reject;
 mod replica;
+mod script;
 mod status;
 
 use rkyv::rancor;
@@ -12,20 +14,28 @@ use rkyv::util::AlignedVec;
 use crate::ids::{Incarnation, Lineage, MembershipVersion, RunId, WorkerId};
 
 pub use crate::codec::Codec;
+pub use collective::{
+    CHUNK_BYTES_MAX, CHUNK_ELEMENTS_MAX, Call, CallId, CallWork, Chunk, ChunkResult, Group, NOTE_BYTES_MAX,
+    OnFinished, Opaque, Operation, SEGMENTS_MAX, Segment, Signals, TAG_BYTES_MAX, WEIGHT_RANGE, WINDOW_MAX,
+};
 pub use message::{
     Begins, Body, Entry, Header, METRICS_MAX, Member, Meter, Moments, Order, Outcome, Part, Pull, Push,
     Record, Report, Resume, ShardReport, Stop, Task, Values, Wait, Welcome, WorkerReport, check_metrics,
 };
 pub use profile::{Activity, Profile, Source, Span, Times};
 pub use reject::Reject;
-pub use replica::{Clock, LogEntry, LoggedPush, Previous, Replicas, ShardCopy};
+pub use replica::{Clock, LogEntry, LoggedPush, Previous, Replicas, ShardCopy, StateSize};
+pub use script::{
+    Answer, POST_KEY_BYTES_MAX, POST_KEYS_MAX, POST_VALUE_BYTES_MAX, POSTS_BYTES_MAX, PublicationId,
+    Question, STATE_BYTES_MAX, StageInfo, WorkCounts,
+};
 pub use status::{
     Blocked, CheckpointStatus, Checkpointed, Phase, ReplicaStatus, ShardStatus, Status, WorkerState,
     WorkerStatus,
 };
 
 /// The version of the messages. A program of another version is refused for that.
-pub const PROTOCOL: u16 = 20;
+pub const PROTOCOL: u16 = 21;
 /// Longest header, in bytes. A plan with the most variables fits.
 pub const HEADER_BYTES_MAX: usize = 32 << 20;
 
@@ -115,6 +125,9 @@ impl Body {
         match self {
             Self::Push { push, .. } => push.payload_bytes,
             Self::Values(values) => values.payload_bytes,
+            Self::Chunk(chunk) => chunk.payload_bytes(),
+            Self::ChunkResult(result) => result.payload_bytes(),
+            Self::Upload { payload_bytes, .. } | Self::Fetched { payload_bytes, .. } => *payload_bytes,
             Self::Residual { payload_bytes, .. } | Self::RestoreResidual { payload_bytes, .. } => {
                 *payload_bytes
             }

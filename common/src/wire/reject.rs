@@ -126,6 +126,21 @@ pub enum Reject {
     /// The header cannot be read. The program has a fault or is of another version. The stream ends.
     #[error("malformed message: {reason}")]
     Malformed { reason: String },
+    /// Two members of a group have made different calls. Each call is described by a phrase.
+    #[error(
+        "{first} is {first_call}, but {second} is {second_call}; hint: every worker must make the same \
+         collective calls in the same order"
+    )]
+    CallMismatch { first: WorkerId, first_call: String, second: WorkerId, second_call: String },
+    /// A collective call or a barrier waits for a worker that will never reach it.
+    #[error("{worker} has left the run or moved on, while other workers wait for it {waiting}")]
+    Absent { worker: WorkerId, waiting: String },
+    /// A member of the group has rejoined in this stage, so its calls no longer pair up with the others'.
+    #[error("{worker} has restarted or reconnected, so it is out of step with the workers that are {tag}")]
+    OutOfStep { worker: WorkerId, tag: String },
+    /// A call breaks a limit, or is not possible at this point of the run.
+    #[error("{reason}")]
+    InvalidCall { reason: String },
     /// The run takes nothing more. Leave.
     #[error("the run has ended")]
     Ended,

@@ -8,14 +8,15 @@ use std::collections::VecDeque;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::message::{Entry, Order, Outcome, Push, Record, Resume, Task};
-use crate::ids::{Examples, Incarnation, MembershipVersion, ServerId, Step, Version, WorkerId};
+use super::script::PublicationId;
+use crate::ids::{Examples, Incarnation, MembershipVersion, ServerId, Stage, Step, Version, WorkerId};
 
 /// An entry of the replication log: what happened on the primary, in order. The standby repeats it. Floats
 /// follow as payload.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum LogEntry {
     /// The whole state of the shard. The payload has for each slice the values and the optimizer's vectors,
-    /// and then the values of the step before, if those are kept.
+    /// then the values of the step before, if those are kept, and then the script's state.
     Whole(Box<ShardCopy>),
     /// A push that was held at that moment. The payload is the push's own, as the worker wrote it.
     Held(LoggedPush),
@@ -26,6 +27,9 @@ pub enum LogEntry {
     Step { at_us: u64, pushes: Vec<LoggedPush>, payload_bytes: u64 },
     /// The coordinator gave the shard an order.
     Order { at_us: u64, order: Order },
+    /// A publication replaced the parameters. The payload holds them, and then the script's state if there is a new
+    /// one.
+    Assign { publication: PublicationId, state: Option<StateSize>, payload_bytes: u64 },
     /// The digest of the shard's values, optimizer state and clocks.
     Digest { version: Version, digest: u64 },
     /// From here on the primary shows nothing that the standby has not confirmed.
@@ -41,6 +45,15 @@ impl LogEntry {
         }
     }
 
+    /// The size of the script's state at the end of the payload, where it is padded to whole floats.
+    pub fn state(&self) -> StateSize {
+        match self {
+            Self::Whole(whole) => whole.state,
+            Self::Assign { state, .. } => state.unwrap_or_default(),
+            _ => StateSize::default(),
+        }
+    }
+
     /// Bytes of payload that follow.
     pub fn payload_bytes(&self) -> u64 {
         match self {
@@ -50,10 +63,19 @@ impl LogEntry {
                 values.fold(0, u64::saturating_add).saturating_mul(4)
             }
             Self::Held(logged) | Self::Push { logged, .. } => logged.push.payload_bytes,
-            Self::Step { payload_bytes, .. } => *payload_bytes,
+            Self::Step { payload_bytes, .. } | Self::Assign { payload_bytes, .. } => *payload_bytes,
             Self::Order { .. } | Self::Digest { .. } | Self::Full => 0,
         }
     }
+}
+
+/// The length of a script's state, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct StateSize {
+    /// On this shard.
+    pub part: u64,
+    /// On all shards.
+    pub total: u64,
 }
 
 /// A push, with the incarnation of its worker and its membership version.
@@ -94,6 +116,11 @@ pub struct ShardCopy {
     pub updates: Vec<u64>,
     /// The step and version of the values of the step before, if they are kept.
     pub previous: Option<Previous>,
+    pub stage: Stage,
+    /// The last publication, and how many of the versions are publications.
+    pub publication: PublicationId,
+    pub assignments: u64,
+    pub state: StateSize,
     pub payload_bytes: u64,
 }
 

@@ -204,6 +204,20 @@ impl Ledger {
         }
     }
 
+    /// Starts a stage, in which every worker takes part again.
+    pub fn none_is_done(&mut self) {
+        self.entries.values_mut().for_each(|entry| entry.done = false);
+        self.count();
+    }
+
+    /// Advances every worker to the furthest clock, so that none starts a training behind the others.
+    pub fn align_clocks(&mut self) {
+        let furthest = self.entries.values().map(|entry| entry.clock).max().unwrap_or_default();
+        for entry in self.entries.values_mut() {
+            (entry.clock, entry.next.step) = (furthest, furthest);
+        }
+    }
+
     /// Whether a worker has done its part.
     pub fn is_done(&self, worker: WorkerId) -> bool {
         self.entries.get(&worker).is_some_and(|entry| entry.done)

@@ -3,6 +3,7 @@
 //! [`shard::Shard`] and [`coordinator::Coordinator`] take events and give effects: no IO, no clock, no
 //! threads. The shell around them brings the time, carries messages and writes files.
 
+mod collective;
 pub mod coordinator;
 pub mod ledger;
 pub mod replica;

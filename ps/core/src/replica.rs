@@ -144,7 +144,7 @@ fn shows(effect: &Effect) -> bool {
         effect,
         Effect::Replicate
             | Effect::Report(Report::Shard(_))
-            | Effect::Reply { reply: Reply::Waiting { .. } | Reply::NotReached { .. }, .. }
+            | Effect::Reply { reply: Reply::Waiting { .. } | Reply::NotReached { .. } | Reply::Alive, .. }
     )
 }
 

@@ -70,6 +70,11 @@ impl ResidualTable {
         Self { is_by_worker, residuals, since, stale, stretches, newest }
     }
 
+    /// Drops all residuals.
+    pub(crate) fn clear(&mut self) {
+        *self = Self::new(self.is_by_worker, Residuals::new());
+    }
+
     /// All residuals, for a checkpoint.
     pub(crate) fn image(&self) -> Residuals {
         self.residuals.clone()

@@ -29,6 +29,7 @@ pub(crate) fn plan(mode: Mode, servers: u32, workers: u32) -> Plan {
             passes: 1000.0,
             compute_threads: 1,
             interval: None,
+            share: None,
             evaluate_every: 1 << 40,
             overlap: true,
         },

@@ -295,6 +295,31 @@ impl Store {
         self.slices.iter().enumerate().map(slice).collect()
     }
 
+    /// The current parameters, slice by slice.
+    pub fn values(&self) -> Vec<SliceValues> {
+        self.slices.iter().map(|slice| slice.current.clone()).collect()
+    }
+
+    /// Replaces the parameters, and keeps the optimizer's state. Workers that pull patches get them in full next.
+    ///
+    /// # Panics
+    /// If the slices do not have the shape of the shard.
+    pub fn assign(&mut self, slices: Vec<SliceValues>, version: Version) {
+        assert_eq!(slices.len(), self.slices.len(), "an assignment has every slice");
+        (self.version, self.shown) = (version, None);
+        self.slices.iter_mut().zip(slices).for_each(|(slice, values)| slice.replace(version, values));
+        if let Some(patch) = self.reference.as_ref().map(Reference::patch) {
+            self.refer(patch, None);
+        }
+    }
+
+    /// Resets the optimizer's state to that of a new run.
+    pub fn reset_optimizer(&mut self) {
+        for slice in &mut self.slices {
+            slice.state = State::new(&self.optimizer, slice.current.len());
+        }
+    }
+
     /// How often something has been applied.
     pub fn version(&self) -> Version {
         self.version

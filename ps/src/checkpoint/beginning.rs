@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use anyhow::Context;
-use windlass_checkpoint::{Manifest, SlicePart, write_manifest, write_shard};
+use windlass_checkpoint::{Manifest, SlicePart, write_manifest, write_shard_with_script_state};
+use windlass_common::blob::even_part;
 use windlass_common::codec::Patch;
 use windlass_common::ids::{Examples, RunId, ShardId, Step, Version};
 use windlass_common::optimizer::State;
@@ -32,7 +33,8 @@ pub struct Progress {
 }
 
 /// Makes a run directory one that can be resumed, with these values and this progress. `values` holds all
-/// variables of the plan's model end to end. What the optimizer remembers of earlier steps begins anew.
+/// variables of the plan's model end to end, and `state` is the opaque state that a script fetches with them. The
+/// optimizer's state is reset.
 ///
 /// # Errors
 /// If the directory or the place for its checkpoints cannot be read or written.
@@ -41,6 +43,7 @@ pub fn begin_with(
     checkpoints: &str,
     plan: &Plan,
     values: &[f32],
+    state: &[u8],
     progress: Progress,
 ) -> anyhow::Result<()> {
     let store = windlass_checkpoint::open(checkpoints)?;
@@ -84,7 +87,8 @@ pub fn begin_with(
                 updates: 0,
             }
         });
-        files.push(write_shard(&*store, number, id.0, &parts.collect::<Vec<_>>(), &[])?);
+        let (parts, part) = (Vec::from_iter(parts), even_part(state.len() as u64, placement.shards(), id.0));
+        files.push(write_shard_with_script_state(&*store, number, id.0, &parts, &[], &state[part])?);
     }
     let counted = match progress == Progress::default() {
         true => Counted::new(plan),

@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use windlass_checkpoint::{Checkpoint, Cut, Kind, Request, Store, list, newest};
+use windlass_common::blob::{Blob, even_part};
 use windlass_common::codec::Patch;
 use windlass_common::ids::{ShardId, Version};
 use windlass_common::optimizer::State;
 use windlass_common::plan::Plan;
 use windlass_ps_core::coordinator::{Restore, RunState};
 use windlass_ps_core::residuals::Residuals;
-use windlass_ps_core::shard::{Image, ShardState};
+use windlass_ps_core::shard::{Image, ScriptState, ShardState};
 use windlass_ps_core::store::SliceState;
 
 use crate::checkpoint::writer::{ManifestState, REFERENCE, whose};
@@ -144,7 +145,17 @@ pub(crate) fn image(
     };
     let residuals =
         if plan.codecs.push.is_biased() { left(&checkpoint, plan, shard)? } else { Residuals::new() };
-    Ok(Image { state, slices, residuals })
+    let script = script_state(&checkpoint, placement.shards(), shard).with_context(of)?;
+    Ok(Image { state, slices, residuals, script })
+}
+
+/// This shard's part of the script's state in a checkpoint.
+fn script_state(checkpoint: &Checkpoint, shards: u32, shard: ShardId) -> anyhow::Result<ScriptState> {
+    let total = checkpoint.manifest().script_bytes();
+    let range = even_part(total, shards, shard.0);
+    let mut words = vec![0.0_f32; range.len().div_ceil(4)];
+    checkpoint.read_script_state(range.start, &mut bytemuck::cast_slice_mut(&mut words)[..range.len()])?;
+    Ok(ScriptState { part: Blob::from_words(words, range.len()), total })
 }
 
 /// The residuals of a checkpoint, cut for this shard.

@@ -7,7 +7,8 @@ use std::thread;
 use crossbeam::channel::{self, Receiver, Sender, TrySendError};
 use serde::{Deserialize, Serialize};
 use windlass_checkpoint::{
-    LeftPart, Manifest, Pruner, ShardFile, SlicePart, Store, StoreError, write_manifest, write_shard,
+    LeftPart, Manifest, Pruner, ShardFile, SlicePart, Store, StoreError, write_manifest,
+    write_shard_with_script_state,
 };
 use windlass_common::ids::{ClientId, ShardId, WorkerId};
 use windlass_common::layout::Layout;
@@ -159,7 +160,14 @@ impl Work {
             .iter()
             .map(|(&(client, worker), values)| LeftPart { name: name_of(client, worker), values })
             .collect();
-        let file = write_shard(&*self.store, checkpoint, shard.0, &slices, &left)?;
+        let file = write_shard_with_script_state(
+            &*self.store,
+            checkpoint,
+            shard.0,
+            &slices,
+            &left,
+            &image.script.part,
+        )?;
         let part = WrittenPart { file, state: image.state.clone() };
         Ok(serde_json::to_string(&part).expect("what a shard knows can be written as JSON"))
     }

@@ -14,7 +14,7 @@ use windlass_transport::{Connection, FrameReceiver, FrameSender, Incoming, Pool,
 
 use crate::connections::flow_control::ConnectionTable;
 use crate::connections::meter::Meters;
-use crate::connections::shard_stream;
+use crate::connections::{call_stream, shard_stream};
 use crate::coordinator::control::{self, Control};
 use crate::replication::standby::{self, StandbyHandle};
 use crate::run::local_shards::ServedShards;
@@ -120,6 +120,22 @@ async fn stream_task(connection: Connection, mut stream: (FrameSender, FrameRece
                     };
                     if let Err(error) =
                         shard_stream::serve(session, envelope, connection, stream, link, pool).await
+                    {
+                        tracing::debug!(%peer, %error, "a session has ended");
+                    }
+                    return;
+                }
+                None => Reject::UnknownShard { shard },
+            }
+        }
+        Ok(header @ Header { body: Body::OpenCalls { shard }, .. }) if matches!(peer, Role::Worker(_)) => {
+            match shared.shards().iter().find(|(id, _)| *id == shard) {
+                Some((_, link)) => {
+                    let session = SessionId(shared.sessions.fetch_add(1, Ordering::Relaxed));
+                    let shards = shared.served.get().map_or(0, |served| served.placement.len() as u32);
+                    let link = (link.clone(), shards);
+                    if let Err(error) =
+                        call_stream::serve(session, header.envelope(), connection, stream, link).await
                     {
                         tracing::debug!(%peer, %error, "a session has ended");
                     }

@@ -7,6 +7,8 @@ use windlass_transport::{Connection, Endpoint, Limits};
 const MIB: u64 = 1 << 20;
 /// Bytes that a peer may send before the server has read them.
 const RECEIVE_WINDOW: u32 = 8 << 20;
+/// Streams of one worker: for each shard of the server one for pushes, and one for each of its groups.
+const STREAMS_MAX: u32 = 512;
 /// Workers in a plan up to which each peer on this machine gets a socket of its own.
 const LANED: usize = 8;
 /// Peers that may have a socket of their own. Other servers and observers connect too, so there are more than
@@ -30,6 +32,7 @@ const NOTED: usize = 1 << 10;
 pub fn limits() -> Limits {
     Limits {
         connections: 2048,
+        streams: STREAMS_MAX,
         stream_window: 4 * MIB,
         receive_window: RECEIVE_WINDOW.into(),
         first_window: (AHEAD_LEAST - NOTED) as u64,

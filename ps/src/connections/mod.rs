@@ -1,6 +1,7 @@
 //! Serves the connections of workers, observers and other servers.
 
 pub(crate) mod accept;
+pub(crate) mod call_stream;
 pub(crate) mod error;
 pub(crate) mod flow_control;
 pub(crate) mod meter;

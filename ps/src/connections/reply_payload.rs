@@ -36,6 +36,13 @@ pub(crate) fn encode(reply: Reply, codec: Codec, may_have_gaps: bool, held: Dura
         Reply::Settled { sequence, outcome } => Body::Settled { sequence, outcome },
         Reply::CollectResiduals { checkpoint, next, all } => Body::CollectResiduals { checkpoint, next, all },
         Reply::RestoreResidual { .. } => unreachable!("it is as many frames as there are clients"),
+        Reply::ChunkResult { .. }
+        | Reply::CallFailed { .. }
+        | Reply::Alive
+        | Reply::Uploaded { .. }
+        | Reply::Fetched { .. } => {
+            unreachable!("only a stream of calls gets this reply")
+        }
         Reply::Finished { examples } => Body::Finished { examples, held_us },
         Reply::Waiting { step, wait } => Body::Waiting { step, wait },
         Reply::Rejected { sequence, reason } => Body::Rejected { sequence, reason },

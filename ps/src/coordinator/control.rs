@@ -110,6 +110,7 @@ impl Reader {
             (Body::Exited { worker, process, how }, Role::Observer) => {
                 Event::Exited { session, worker, process, how }
             }
+            (Body::Ask { number, question }, Role::Worker(_)) => Event::Asked { session, number, question },
             (Body::Done, Role::Worker(_)) => Event::WorkerDone { session },
             (Body::Leave(report), Role::Worker(_)) => Event::WorkerLeft { session, report },
             (Body::Dropped { client, step }, Role::Worker(_)) => Event::Dropped { session, client, step },

@@ -21,7 +21,7 @@ pub(super) struct Curve {
 
 impl Curve {
     pub(super) fn add(&mut self, record: &Record) {
-        if let Outcome::Applied { staleness, .. } = record.outcome {
+        if let (Outcome::Applied { staleness, .. }, 1..) = (record.outcome, record.examples) {
             self.pushes += 1;
             self.loss += f64::from(record.loss);
             self.staleness += staleness as f64;

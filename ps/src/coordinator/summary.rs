@@ -127,6 +127,13 @@ impl Tally {
                 clients.iter().for_each(|&client| self.client(client).asked += 1);
                 self.open = Open { asked: clients.clone(), dropped: Vec::new() };
             }
+            Event::Dealt(RoundRecord { clients, .. }) => {
+                // The clients of a worker that has finished training are withdrawn from the round.
+                let is_withdrawn = |client: &mut ClientId| clients.binary_search(client).is_err();
+                for client in Vec::from_iter(self.open.asked.extract_if(.., is_withdrawn)) {
+                    self.client(client).asked -= 1;
+                }
+            }
             Event::Dropped { client, .. } => {
                 self.client(*client).dropped += 1;
                 if !self.open.is_none() {

@@ -86,6 +86,7 @@ pub(crate) fn spawn(
     let Counted { mut tally, logged } = counted;
     tally.open_again();
     let thread = Thread {
+        at_restart_point: tally.clone(),
         tally,
         told: logged.clone(),
         told_at: Instant::now(),
@@ -139,6 +140,8 @@ struct Thread {
     to_itself: Sender<Input>,
     tally: Tally,
     at_cut: AtCut,
+    /// The counts at the last restart point of an averaging run, which is what its checkpoints hold.
+    at_restart_point: Tally,
     sessions: HashMap<SessionId, Session>,
     /// The shards of this process, and orders for them that came before they were started.
     links: BTreeMap<ShardId, ShardHandle>,
@@ -223,8 +226,16 @@ impl Thread {
                 if let Event::Report { shard, report: Report::Records(records) } = &event {
                     self.note(*shard, records);
                 }
-                if let Event::Report { shard: ShardId(0), report: Report::Taken { .. } } = &event {
-                    self.at_cut.settled = self.tally.clone();
+                match &event {
+                    Event::Report { shard: ShardId(0), report: Report::Taken { .. } }
+                        if !self.plan.is_averaging() =>
+                    {
+                        self.at_cut.settled = self.tally.clone();
+                    }
+                    Event::Report { report: Report::RestartPoint { .. }, .. } => {
+                        self.at_restart_point = self.tally.clone();
+                    }
+                    _ => {}
                 }
                 let lost = if let Event::Lost { session, .. } = &event { Some(*session) } else { None };
                 self.handle(event);
@@ -318,7 +329,9 @@ impl Thread {
                     moved_to,
                 });
             }
-            Effect::CheckpointCut { .. } => self.at_cut.decided = self.tally.clone(),
+            Effect::CheckpointCut { .. } => {
+                self.at_cut = AtCut { decided: self.tally.clone(), settled: self.at_restart_point.clone() };
+            }
             Effect::KeepCheckpoint(complete) => self.keep(*complete),
             Effect::Checkpointed { number, failure } => {
                 self.log_event(match failure {
@@ -500,7 +513,7 @@ impl Thread {
             at_us: clock::now().0,
             plan: self.plan.to_text(),
             examples: first.examples.0,
-            steps: first.version.0,
+            steps: first.steps(),
             rounds,
             files,
             state: serde_json::to_value(remembered).expect("what is remembered can be written as JSON"),

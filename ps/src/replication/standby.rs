@@ -11,7 +11,7 @@ use rkyv::util::AlignedVec;
 use windlass_common::codec::Patch;
 use windlass_common::ids::ShardId;
 use windlass_common::plan::{Plan, PlanError};
-use windlass_common::wire::{Body, Envelope, HEADER_BYTES_MAX, Header, LogEntry, Reject};
+use windlass_common::wire::{Body, Envelope, HEADER_BYTES_MAX, Header, LogEntry, Reject, STATE_BYTES_MAX};
 use windlass_ps_core::replica::{Refused, Standby};
 use windlass_ps_core::rules::rules;
 use windlass_ps_core::store::Shape;
@@ -147,7 +147,8 @@ async fn told_floats(
         let decoded = link.intake.read(receiver, pool, push).await?;
         return decoded.map_err(|e| malformed(e.to_string()));
     }
-    let (found, most) = (told.payload_bytes() / 4, link.floats_max());
+    let state = told.state().part.min(STATE_BYTES_MAX).div_ceil(4);
+    let (found, most) = (told.payload_bytes() / 4, link.floats_max() + state);
     if found > most {
         return Err(malformed(format!("received {found} floats, but the shard has at most {most}")));
     }

@@ -159,8 +159,10 @@ async fn lineage(server: &mut ShardServer<'_>, within: Duration) -> Result<End, 
         other => return Err(unexpected(&other)).or_exit(Exit::Run),
     };
 
-    let goes_back =
-        plan.checkpoints.every != Every::Never || plan.cluster.replicas > 0 || welcome.begins != Begins::Anew;
+    let goes_back = plan.checkpoints.every != Every::Never
+        || plan.cluster.replicas > 0
+        || plan.is_averaging()
+        || welcome.begins != Begins::Anew;
     let store = windlass_checkpoint::open(&welcome.checkpoints).or_exit(Exit::Input)?;
     let begins = Beginning {
         plan: &plan,

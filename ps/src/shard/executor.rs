@@ -193,8 +193,8 @@ impl ShardExecutor {
                 self.outbox.push(ShardMessage::Report(Report::Shard(ShardReport { queue, ..report })));
             }
             Effect::Report(report) => {
-                // Records of pushes that a checkpoint holds go before the report that it is taken.
-                if let Report::Taken { .. } = report {
+                // These reports cover every record so far, so the records go first.
+                if let Report::Taken { .. } | Report::Flushed { .. } | Report::RestartPoint { .. } = report {
                     self.tell_records();
                 }
                 self.outbox.push(ShardMessage::Report(report));

@@ -7,7 +7,7 @@ use windlass_common::ids::{ClientId, Step, WorkerId};
 use windlass_common::recorder::Recorder;
 use windlass_common::wire::{Activity, LogEntry, Order, Push, Span};
 use windlass_ps_core::Time;
-use windlass_ps_core::shard::{Event, Request};
+use windlass_ps_core::shard::{Event, Request, ScriptRequest, ScriptRequestKind};
 
 /// Work that shows in a profile.
 #[derive(Clone, Copy, Debug)]
@@ -22,6 +22,10 @@ impl Profiled {
     pub(crate) fn event<B>(event: &Event<B>) -> Option<Self> {
         match event {
             Event::Request(Request { worker, push: Some((push, _)), .. }) => Some(Self::push(*worker, push)),
+            Event::Script(ScriptRequest { from, kind: ScriptRequestKind::Chunk(chunk, _), .. }) => {
+                let of = (from.worker, ClientId(from.worker.0));
+                chunk.work.map(|_| Self::Push { step: chunk.step, of, rate: None })
+            }
             Event::Order(Order::Open { step, .. }) => Some(Self::Open(*step)),
             Event::Order(Order::Close { step, .. }) => Some(Self::Close(*step)),
             _ => None,

@@ -152,6 +152,7 @@ fn plan(mode: Mode, codecs: Codecs, workers: u32) -> Plan {
             passes: 1.0,
             compute_threads: 1,
             interval: None,
+            share: None,
             evaluate_every: EVALUATED,
             overlap: true,
         },

@@ -1,7 +1,8 @@
 //! Hunts for runs that go wrong, one seed after the other.
 //!
 //! `hunt --seeds 0..10000 --threads 2` plays that many runs and says which of them failed; `hunt --seed 17`
-//! plays one and prints what happened in it.
+//! plays one and prints what happened in it. Every third seed also plays a run of scripts, with collectives,
+//! publications and several trainings. `--only scripts` plays nothing else, and does so for every seed.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -13,11 +14,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use windlass_common::wire::Stop;
-use windlass_tests::sim::{self, Config, Counts, KINDS};
+use windlass_tests::sim::{self, Config, Counts, KINDS, scripts};
 
 const USAGE: &str = "usage: hunt [--seeds FIRST..END] [--threads N] [--only MODE] [--until-failure]
-       hunt --seed N
-MODE is one of sync, backup, async, ssp, softsync, batchsync, fedavg, quorum, fedbuff, fedasync.";
+       hunt [--only scripts] --seed N
+MODE is one of sync, backup, async, ssp, softsync, batchsync, fedavg, quorum, fedbuff, fedasync, scripts.";
+const SCRIPTS: &str = "scripts";
 /// How often the progress is shown.
 const EVERY: Duration = Duration::from_secs(5);
 
@@ -32,6 +34,16 @@ struct Flags {
     threads: u64,
     only: Option<String>,
     until_failure: bool,
+}
+
+impl Flags {
+    fn plays_scripts(&self, seed: u64) -> bool {
+        self.only.as_ref().map_or(seed.is_multiple_of(3), |only| only == SCRIPTS)
+    }
+
+    fn plays_cluster(&self, seed: u64) -> bool {
+        self.only.as_ref().is_none_or(|only| only == sim::kind(seed))
+    }
 }
 
 fn flags() -> Result<Flags, String> {
@@ -50,7 +62,7 @@ fn flags() -> Result<Flags, String> {
             "--threads" => flags.threads = number(&value()?)?.max(1),
             "--only" => {
                 let mode = value()?;
-                if !KINDS.contains(&mode.as_str()) {
+                if !KINDS.contains(&mode.as_str()) && mode != SCRIPTS {
                     return Err(format!("{mode:?} is no mode that is drawn"));
                 }
                 flags.only = Some(mode);
@@ -68,7 +80,8 @@ struct Found {
     counts: Counts,
     modes: BTreeMap<&'static str, u64>,
     ends: BTreeMap<String, u64>,
-    failures: Vec<(u64, String)>,
+    /// The flags that replay each failure, its configuration and its reason, by seed.
+    failures: Vec<(u64, &'static str, String, String)>,
     slowest: (Duration, u64),
 }
 
@@ -88,9 +101,22 @@ fn main() -> ExitCode {
         WHY.set(format!("{text}{line}"));
     }));
     match flags.seed {
-        Some(seed) => one(seed),
+        Some(seed) if flags.plays_scripts(seed) && !one_of_scripts(seed) => ExitCode::FAILURE,
+        Some(seed) if flags.plays_cluster(seed) => one(seed),
+        Some(_) => ExitCode::SUCCESS,
         None => many(&flags),
     }
+}
+
+/// Replays a run of scripts. Returns whether it is right.
+fn one_of_scripts(seed: u64) -> bool {
+    let config = scripts::Config::drawn(seed);
+    let tried = panic::catch_unwind(|| scripts::verified(&config, true));
+    match &tried {
+        Ok(counts) => println!("{config}\n{counts}"),
+        Err(_) => println!("{config}\nFAILED: {}", WHY.take()),
+    }
+    tried.is_ok()
 }
 
 fn one(seed: u64) -> ExitCode {
@@ -138,9 +164,9 @@ fn many(flags: &Flags) -> ExitCode {
     println!("modes: {:?}", found.modes);
     println!("ends: {:#?}", found.ends);
     println!("slowest: seed {} with {} ms", found.slowest.1, found.slowest.0.as_millis());
-    for (seed, why) in &found.failures {
+    for (seed, flags, config, why) in &found.failures {
         let why: String = why.chars().take(600).collect();
-        println!("hunt --seed {seed}\n    {}\n    {}", Config::drawn(*seed), why.replace('\n', " "));
+        println!("hunt --seed {seed}{flags}\n    {config}\n    {}", why.replace('\n', " "));
     }
     println!("{seeds} seeds in {seconds:.1} s, {} failures", found.failures.len());
     if found.failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -153,30 +179,35 @@ fn hunter(flags: &Flags, next: &AtomicU64, played: &AtomicU64, is_over: &AtomicB
         if seed >= flags.seeds.end {
             break;
         }
-        let kind = sim::kind(seed);
-        if flags.only.as_ref().is_some_and(|only| only != kind) {
+        if !flags.plays_cluster(seed) && !flags.plays_scripts(seed) {
             continue;
         }
-        let begun = Instant::now();
-        let tried = panic::catch_unwind(|| sim::verified(&Config::drawn(seed), false));
-        own.slowest = own.slowest.max((begun.elapsed(), seed));
-        *own.modes.entry(kind).or_default() += 1;
-        match tried {
-            Ok(result) => {
-                own.counts.merge(&result.counts);
-                *own.ends.entry(in_short(&result.run.stop)).or_default() += 1;
+        let fail = |replay: &'static str, config: String| {
+            println!("seed {seed} fails");
+            if let Ok(mut found) = found.lock() {
+                found.failures.push((seed, replay, config, WHY.take()));
             }
-            Err(_) => {
-                let why = WHY.take();
-                println!("seed {seed} fails");
-                if let Ok(mut found) = found.lock() {
-                    found.failures.push((seed, why));
-                }
-                if flags.until_failure {
-                    is_over.store(true, Ordering::Relaxed);
-                }
+            is_over.fetch_or(flags.until_failure, Ordering::Relaxed);
+        };
+        let begun = Instant::now();
+        if flags.plays_scripts(seed) {
+            *own.modes.entry(SCRIPTS).or_default() += 1;
+            match panic::catch_unwind(|| scripts::verified(&scripts::Config::drawn(seed), false)) {
+                Ok(counts) => own.counts.merge(&counts),
+                Err(_) => fail(" --only scripts", scripts::Config::drawn(seed).to_string()),
             }
         }
+        if flags.plays_cluster(seed) {
+            *own.modes.entry(sim::kind(seed)).or_default() += 1;
+            match panic::catch_unwind(|| sim::verified(&Config::drawn(seed), false)) {
+                Ok(result) => {
+                    own.counts.merge(&result.counts);
+                    *own.ends.entry(in_short(&result.run.stop)).or_default() += 1;
+                }
+                Err(_) => fail("", Config::drawn(seed).to_string()),
+            }
+        }
+        own.slowest = own.slowest.max((begun.elapsed(), seed));
         played.fetch_add(1, Ordering::Relaxed);
     }
     if let Ok(mut found) = found.lock() {

@@ -124,6 +124,7 @@ impl State {
             | Order::Pause { .. }
             | Order::Cut { .. }
             | Order::GoOn { .. } => {}
+            other => unreachable!("only scripts cause {other:?}"),
         }
     }
 

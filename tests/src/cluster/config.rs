@@ -154,6 +154,7 @@ impl Config {
                 passes: 1.0,
                 compute_threads: 1,
                 interval: None,
+                share: None,
                 evaluate_every: 1 << 40,
                 overlap: true,
             },

@@ -317,6 +317,7 @@ impl Driver {
             Reply::Waiting { .. } => return,
             Reply::Rejected { reason, .. } => Told::Rejected(reason),
             Reply::NoSnapshot { .. } | Reply::NotReached { .. } => panic!("a worker asks for no snapshot"),
+            other => panic!("only scripts are sent {other:?}"),
         };
         let mut effects = Vec::new();
         self.core.handle(Event::Reply { shard: shard.index(), reply: told }, &mut effects);

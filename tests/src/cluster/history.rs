@@ -181,7 +181,7 @@ impl History {
             Event::PullSnapshot { session, point } => {
                 self.entries.push(Entry::Observed { session: *session, point: *point });
             }
-            Event::ResidualsSent(_) | Event::Tick => {}
+            Event::ResidualsSent(_) | Event::Script(_) | Event::Tick => {}
         }
     }
 
@@ -433,5 +433,6 @@ fn told(reply: &Reply) -> Told {
         Reply::NoSnapshot { next } => Told::NoSnapshot(*next),
         Reply::NotReached { .. } => Told::NotReached,
         Reply::CollectResiduals { .. } | Reply::RestoreResidual { .. } => unreachable!("they are no answers"),
+        other => unreachable!("only scripts are sent {other:?}"),
     }
 }

@@ -57,6 +57,7 @@ impl Played {
                     slowest: Step(open),
                     next: 3,
                     damaged: String::new(),
+                    stage: Default::default(),
                     state,
                 })
             }
@@ -308,7 +309,13 @@ impl Played {
             }
             Order::Pause { checkpoint } => vec![Report::Paused { checkpoint: *checkpoint, next: Vec::new() }],
             Order::Cut { checkpoint, .. } => vec![Report::Taken { checkpoint: *checkpoint }],
-            Order::Start
+            Order::Flush { number } => vec![Report::Flushed { number: *number }],
+            Order::Finished { .. }
+            | Order::Enter { .. }
+            | Order::Assign { .. }
+            | Order::WantCheckpoint
+            | Order::WantStop
+            | Order::Start
             | Order::Open { .. }
             | Order::Close { .. }
             | Order::Conclude

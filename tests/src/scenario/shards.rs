@@ -90,6 +90,7 @@ pub(super) fn plan(command: &Command, servers: u32, shards_per_server: u32) -> R
             passes: 1.0,
             compute_threads: 1,
             interval: None,
+            share: None,
             evaluate_every: command.or("evaluate", 1 << 40)?,
             overlap: true,
         },
@@ -415,6 +416,7 @@ impl Shards {
                 Some(next) => format!("no snapshot {who}, the next one is {next}"),
                 None => format!("no snapshot {who}"),
             },
+            other => format!("{who}: {other:?}"),
         }
     }
 }

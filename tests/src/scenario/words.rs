@@ -63,6 +63,7 @@ pub(super) fn wait(wait: &Wait) -> String {
         Wait::Slowest { worker, clock, needed } => {
             format!("slowest is {} at clock {clock}, needed {needed}", name(*worker))
         }
+        Wait::Call { tag, missing } => format!("{tag} lacks {}", names(missing)),
         Wait::Result { training } => format!("{} still to do", names(training)),
     }
 }
@@ -94,6 +95,7 @@ pub(super) fn order(order: &Order) -> String {
             format!("cut checkpoint={checkpoint} before {}", before(pushes))
         }
         Order::GoOn { checkpoint } => format!("go on checkpoint={checkpoint}"),
+        other => format!("{other:?}"),
     }
 }
 

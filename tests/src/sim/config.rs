@@ -278,6 +278,7 @@ impl Config {
                 passes: 1.0,
                 compute_threads: 1,
                 interval: None,
+                share: None,
                 evaluate_every: self.evaluate_every,
                 overlap: true,
             },

@@ -20,6 +20,7 @@ mod replicas;
 mod request;
 mod restore;
 mod resume;
+pub mod scripts;
 mod server;
 mod store;
 mod strays;

@@ -67,7 +67,12 @@ impl Whole {
                 SliceState { values: cut(&whole[0]).into(), state: State { vectors, updates }, reference }
             });
             let (state, slices) = (self.images[0].state.clone(), slices.collect());
-            Image { state, slices, residuals: self.residuals_for(placement, ShardId(shard)) }
+            Image {
+                state,
+                slices,
+                residuals: self.residuals_for(placement, ShardId(shard)),
+                ..Image::default()
+            }
         };
         (0..placement.shards()).map(image).collect()
     }

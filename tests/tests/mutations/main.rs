@@ -21,7 +21,7 @@ const SEEDS: &str = "0..8000";
 /// does not end.
 const HUNT_WITHIN: Duration = Duration::from_secs(900);
 /// These the hunt has to notice by itself.
-const BY_THE_HUNT: [&str; 29] = [
+const BY_THE_HUNT: [&str; 49] = [
     // The duplicate check.
     "duplicate-taken",
     // The order of acknowledgement.
@@ -66,6 +66,27 @@ const BY_THE_HUNT: [&str; 29] = [
     "older-copy-taken",
     "standby-over-primary",
     "records-not-told-again",
+    // Collectives, publications, and the ends of trainings.
+    "call-order-reversed",
+    "call-weights-ignored",
+    "call-result-not-retained",
+    "call-results-never-freed",
+    "call-old-copy-taken",
+    "call-mismatch-ignored",
+    "call-waits-for-finished",
+    "call-overflow-in-residual",
+    "call-residual-dropped",
+    "checkpoint-of-the-last-publication",
+    "checkpoint-signal-late",
+    "rollback-before-the-checkpoint",
+    "assigned-during-a-cut",
+    "published-before-assigned",
+    "old-upload-taken",
+    "trailing-pushes-dropped",
+    "retired-before-the-flush",
+    "quorum-not-shrunk",
+    "optimizer-not-reset",
+    "idle-exit-awaited",
 ];
 
 /// The programs of tests that may notice what the hunt does not.
@@ -221,7 +242,8 @@ impl Mutant<'_> {
         // The first of those that failed: all before it have been played to their end.
         let (_, failure) = out.split_once("\nhunt --seed ").unwrap_or_else(|| panic!("{name}:\n{out}"));
         let mut lines = failure.lines();
-        let seed: u64 = lines.next().and_then(|l| l.parse().ok()).expect("the hunt names the seed");
+        let seed: u64 =
+            lines.next().and_then(|l| l.split(' ').next()?.parse().ok()).expect("the hunt names the seed");
         let why = lines.nth(1).unwrap_or_default().trim().chars().take(120).collect();
         Some(Hunted { seeds: seed + 1, why })
     }

@@ -14,6 +14,7 @@
 //! with the answer to push k, g0 and g1 are computed on V0, g2 on V1, g3 on V2. A push names as its base what
 //! was newest when the push before it was made.
 
+pub mod collective;
 mod encoder;
 mod event;
 #[cfg(test)]
@@ -187,6 +188,17 @@ impl Worker {
     /// newest values.
     pub fn throw_away(&mut self) {
         self.links.iter_mut().for_each(|link| link.used = None);
+    }
+
+    /// Notes that the parameters have been replaced. The next pull asks for the current round again.
+    pub fn invalidate(&mut self) {
+        self.is_ready = false;
+    }
+
+    /// Starts a further training. The next pull learns its first step from the shards.
+    pub fn begin_training(&mut self) {
+        (self.is_ready, self.finished, self.next.step) = (false, false, Step(0));
+        (self.taken, self.given, self.held) = (None, None, None);
     }
 
     /// Whether the shard still owes an answer.

@@ -5,12 +5,14 @@
 //! nobody looks after the network at first; when that takes longer than a few milliseconds, or an exchange
 //! goes on behind the computation, a companion does.
 
+mod script;
+
 use std::fmt;
 use std::future::Future;
 use std::ops::Range;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::mpsc::{self, UnboundedSender};
@@ -24,10 +26,13 @@ use windlass_common::kernels::floats::Floats;
 use windlass_common::plan::{Every, Membership, Plan};
 use windlass_common::wire::WorkerReport;
 
+pub use script::BlockingGroup;
+
 use super::error::ClientError;
 use super::gradient_buffers::Gradient;
 use super::io_driver::IoDriver;
 use super::request::{Ahead, Next, Pushed};
+use super::run_watch::RunWatch;
 use super::streaming::{Done, GradientChunk, StreamedValues, ValuesChunk};
 use super::timeline::Timeline;
 use super::timing::HeldTime;
@@ -44,6 +49,7 @@ pub struct BlockingClient {
     clients: Vec<ClientId>,
     assigned: Arc<[ClientId]>,
     timeline: Arc<Timeline>,
+    watch: Arc<RunWatch>,
     // Dropped last: what is above may have tasks of its runtime.
     driver: Arc<IoDriver>,
 }
@@ -89,8 +95,7 @@ struct Interrupted {
     since: Option<Instant>,
     /// Whether a last checkpoint may need it.
     stays: bool,
-    /// Whether the run is about to end.
-    run_ends: Arc<AtomicBool>,
+    watch: Arc<RunWatch>,
 }
 
 impl Interrupted {
@@ -112,7 +117,7 @@ impl Interrupted {
         for &stay in stays {
             match timeout_at(since + stay, &mut request).await {
                 Ok(Ok(done)) => return Ok(done),
-                Err(_) if self.run_ends.load(Ordering::Relaxed) => {}
+                Err(_) if self.watch.is_ending.load(Ordering::Relaxed) => {}
                 // Whatever has happened since, this worker ends because it was told to.
                 Ok(Err(_)) | Err(_) => break,
             }
@@ -148,8 +153,8 @@ impl BlockingClient {
         describe: Option<Describe>,
         interrupted: impl Future<Output = ()> + Send + 'static,
     ) -> Result<Self, ClientError> {
-        let (future, run_ends) = (Box::pin(interrupted), Arc::default());
-        Self::join_until(options, describe, Interrupted { future, since: None, stays: false, run_ends })
+        let (future, watch) = (Box::pin(interrupted), Arc::default());
+        Self::join_until(options, describe, Interrupted { future, since: None, stays: false, watch })
     }
 
     /// The same whoever calls, so that it is built once, and not again into each program.
@@ -165,9 +170,21 @@ impl BlockingClient {
         let (assigned, timeline) = (client.assigned(), Arc::clone(&client.timeline));
         interrupted.stays =
             plan.cluster.membership == Membership::Fixed && plan.checkpoints.every != Every::Never;
-        interrupted.run_ends = Arc::clone(&client.run_ends);
+        let watch = Arc::clone(&client.watch);
+        interrupted.watch = Arc::clone(&watch);
         let place = Place::Here(Box::new(Inner { client, interrupted }));
-        Ok(Self { plan, worker, values, place, spare: None, clients: Vec::new(), assigned, timeline, driver })
+        Ok(Self {
+            plan,
+            worker,
+            values,
+            place,
+            spare: None,
+            clients: Vec::new(),
+            assigned,
+            timeline,
+            watch,
+            driver,
+        })
     }
 
     /// The run's configuration.

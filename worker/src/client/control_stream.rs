@@ -2,23 +2,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use rkyv::util::AlignedVec;
-use tokio::sync::{Mutex, Notify, watch};
+use tokio::sync::{Mutex, Notify, mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 use windlass_common::ids::{ClientId, MembershipVersion, ServerId, ShardId, Step, WorkerId};
 use windlass_common::plan::Plan;
 use windlass_common::wire::{
-    Begins, Body, Envelope, HEADER_BYTES_MAX, Header, Profile, Reject, Status, Stop, Welcome,
+    Answer, Begins, Body, Envelope, HEADER_BYTES_MAX, Header, Profile, Question, Reject, Status, Stop,
+    Welcome,
 };
 use windlass_transport::{Connection, Endpoint, FrameReceiver, FrameSender, Priority, Role};
 use windlass_worker_core::Event;
 
 use super::error::ClientError;
 use super::heartbeat::Heartbeat;
+use super::run_watch::{Departure, RunWatch};
 use super::timeouts::Patience;
 
 /// Who is at the other end of a control stream.
@@ -71,12 +73,51 @@ pub(crate) struct ControlStream {
     /// The step that is told with each sign of life.
     step: Arc<AtomicU64>,
     heart: Option<AbortHandle>,
+    /// The number of the last question, and the coordinator's answers.
+    asked: u64,
+    answers: mpsc::UnboundedReceiver<NumberedAnswer>,
+}
+
+type NumberedAnswer = (u64, Result<Answer, Reject>);
+
+/// Waits for the end of a [`ControlStream`] without borrowing it.
+#[derive(Debug)]
+pub(crate) struct SessionEnd {
+    told: watch::Receiver<CoordinatorMessage>,
+    coordinator: Connection,
+    patience: Patience,
+}
+
+impl SessionEnd {
+    /// Resolves when the coordinator has ended the run, is gone, or lives and has said nothing for too long.
+    pub(crate) async fn wait(&self) -> ClientError {
+        let mut told = self.told.clone();
+        let is_last = |t: &CoordinatorMessage| {
+            !matches!(t, CoordinatorMessage::Nothing | CoordinatorMessage::Status(_))
+        };
+        let last = told.wait_for(is_last).await.map(|told| told.clone());
+        match last {
+            Ok(CoordinatorMessage::Stop(stop)) => ClientError::ended(&stop),
+            Ok(CoordinatorMessage::GivenUp(reason)) => ClientError::GivenUp(reason),
+            Ok(CoordinatorMessage::Silent(after)) => ClientError::silent(COORDINATOR, after),
+            Ok(CoordinatorMessage::Lost(why)) => broken_off(&self.coordinator, why, self.patience).await,
+            _ => ClientError::lost(COORDINATOR, self.coordinator.closed().await),
+        }
+    }
+}
+
+/// Where the messages of a control stream go.
+struct Listeners {
+    tell: watch::Sender<CoordinatorMessage>,
+    host: watch::Sender<AssignedClients>,
+    answers: mpsc::UnboundedSender<NumberedAnswer>,
+    run: Arc<RunWatch>,
 }
 
 impl ControlStream {
     /// Joins the run at this address by the request `joining`. Whoever joins before the run begins is told so
-    /// every other second, for as long as the coordinator's own deadline for joining lets it wait. `run_ends`
-    /// is set when the coordinator says that the run is about to end.
+    /// every other second, for as long as the coordinator's own deadline for joining lets it wait. `run`
+    /// is kept up to date with what the coordinator says about the run.
     ///
     /// If the connection is lost meanwhile, it asks again until `within` has passed, since the run may just be
     /// changing its lineage.
@@ -86,12 +127,11 @@ impl ControlStream {
         joining: Body,
         within: Duration,
         patience: Patience,
-        run_ends: &Arc<AtomicBool>,
+        run: &Arc<RunWatch>,
     ) -> Result<Self, ClientError> {
         let deadline = Instant::now() + within;
         loop {
-            let asked =
-                Self::join_once(endpoint, coordinator, joining.clone(), within, patience, run_ends).await;
+            let asked = Self::join_once(endpoint, coordinator, joining.clone(), within, patience, run).await;
             match asked {
                 Err(error) if error.is_passing() && Instant::now() < deadline => {
                     tracing::debug!(%error, "asking again to join");
@@ -108,7 +148,7 @@ impl ControlStream {
         joining: Body,
         within: Duration,
         patience: Patience,
-        run_ends: &Arc<AtomicBool>,
+        run: &Arc<RunWatch>,
     ) -> Result<Self, ClientError> {
         let connection = endpoint.connect_to(coordinator, Role::Server(ServerId(0)), within).await?;
         // An observer is told how the run stands from the first moment.
@@ -137,13 +177,10 @@ impl ControlStream {
         let clients = welcome.clients.as_slice().into();
         let (host, assigned) = watch::channel(AssignedClients { membership: envelope.membership, clients });
         let sampling = Arc::default();
-        tokio::spawn(listen(
-            receiver,
-            buffer,
-            silence,
-            Arc::clone(&sampling),
-            (tell, host, Arc::clone(run_ends)),
-        ));
+        let (answer, answers) = mpsc::unbounded_channel();
+        run.is_stopping.fetch_or(welcome.stage.is_stopping, Ordering::Relaxed);
+        let listeners = Listeners { tell, host, answers: answer, run: Arc::clone(run) };
+        tokio::spawn(listen(receiver, buffer, silence, Arc::clone(&sampling), listeners));
         let step = Arc::new(AtomicU64::new(welcome.next.step.0));
         let control = Arc::new(Mutex::new(control));
         Ok(Self {
@@ -158,6 +195,8 @@ impl ControlStream {
             control,
             step,
             heart: None,
+            asked: 0,
+            answers,
         })
     }
 
@@ -194,10 +233,7 @@ impl ControlStream {
         shards: u32,
         within: Duration,
     ) -> Result<(Vec<Connection>, Vec<Connection>), ClientError> {
-        let primary = |shard: u32| match self.welcome.placement.get(shard as usize) {
-            Some(seats) => seats.primary,
-            None => self.plan.cluster.server_of(ShardId(shard)),
-        };
+        let primary = |shard: u32| self.primary(ShardId(shard));
         let servers: BTreeSet<ServerId> = (0..shards).map(primary).filter(|s| *s != ServerId(0)).collect();
         let connecting = servers.iter().map(|&server| async move {
             let address = self.welcome.servers.get(server.index()).map_or("", String::as_str);
@@ -220,19 +256,38 @@ impl ControlStream {
         Event::Admitted { lineage: self.envelope.lineage, next: self.welcome.next, from_copies }
     }
 
-    /// Resolves when the coordinator has ended the run, is gone, or lives and has said nothing for too long.
+    /// The server that has the primary of a shard.
+    pub(crate) fn primary(&self, shard: ShardId) -> ServerId {
+        match self.welcome.placement.get(shard.index()) {
+            Some(replicas) => replicas.primary,
+            None => self.plan.cluster.server_of(shard),
+        }
+    }
+
+    pub(crate) fn end(&self) -> SessionEnd {
+        SessionEnd { told: self.told.clone(), coordinator: self.coordinator.clone(), patience: self.patience }
+    }
+
+    /// As [`SessionEnd::wait`].
     pub(crate) async fn ended(&self) -> ClientError {
-        let mut told = self.told.clone();
-        let is_last = |t: &CoordinatorMessage| {
-            !matches!(t, CoordinatorMessage::Nothing | CoordinatorMessage::Status(_))
-        };
-        let last = told.wait_for(is_last).await.map(|told| told.clone());
-        match last {
-            Ok(CoordinatorMessage::Stop(stop)) => ClientError::ended(&stop),
-            Ok(CoordinatorMessage::GivenUp(reason)) => ClientError::GivenUp(reason),
-            Ok(CoordinatorMessage::Silent(after)) => ClientError::silent(COORDINATOR, after),
-            Ok(CoordinatorMessage::Lost(why)) => broken_off(&self.coordinator, why, self.patience).await,
-            _ => ClientError::lost(COORDINATOR, self.coordinator.closed().await),
+        self.end().wait().await
+    }
+
+    /// Asks the coordinator, and waits for its answer for as long as it is alive.
+    pub(crate) async fn ask(&mut self, question: Question) -> Result<Answer, ClientError> {
+        self.asked += 1;
+        let (number, end) = (self.asked, self.end());
+        if let Err(error) = self.say(Body::Ask { number, question }).await {
+            return Err(timeout(self.patience.farewell, end.wait()).await.unwrap_or(error));
+        }
+        loop {
+            match self.answers.recv().await {
+                Some((answered, answer)) if answered == number => {
+                    return answer.map_err(ClientError::Rejected);
+                }
+                Some(_) => {}
+                None => return Err(end.wait().await),
+            }
         }
     }
 
@@ -240,6 +295,11 @@ impl ControlStream {
     /// worker withdraws, so a run that can do without it does not wait for it to begin.
     pub(crate) fn give_up(&self, why: &str) {
         self.coordinator.close(1, why);
+    }
+
+    /// Closes the connection to the coordinator, which then waits for this worker to join again.
+    pub(crate) fn close(&self, why: &str) {
+        self.coordinator.close(0, why);
     }
 
     /// Tells the coordinator something that has no answer.
@@ -317,11 +377,7 @@ async fn listen(
     mut buffer: AlignedVec<16>,
     silence: Duration,
     sampling: Arc<Sampling>,
-    (tell, host, run_ends): (
-        watch::Sender<CoordinatorMessage>,
-        watch::Sender<AssignedClients>,
-        Arc<AtomicBool>,
-    ),
+    Listeners { tell, host, answers, run }: Listeners,
 ) {
     loop {
         let told = match next(&mut receiver, &mut buffer, COORDINATOR, silence).await {
@@ -349,7 +405,15 @@ async fn listen(
                     continue;
                 }
                 Body::Ending => {
-                    run_ends.store(true, Ordering::Relaxed);
+                    run.is_ending.store(true, Ordering::Relaxed);
+                    continue;
+                }
+                Body::Stopping => {
+                    run.is_stopping.store(true, Ordering::Relaxed);
+                    continue;
+                }
+                Body::Answer { number, answer } => {
+                    let _ = answers.send((number, answer));
                     continue;
                 }
                 other => {
@@ -361,6 +425,11 @@ async fn listen(
             Err(error) => CoordinatorMessage::Lost(error.to_string()),
         };
         let last = !matches!(told, CoordinatorMessage::Status(_));
+        match told {
+            CoordinatorMessage::Stop(_) => run.depart(Departure::Ended),
+            _ if last && run.is_averaging.load(Ordering::Relaxed) => run.depart(Departure::RolledBack),
+            _ => {}
+        }
         // Nobody may be listening any more, and then nobody needs to be told.
         if tell.send(told).is_err() || last {
             return;

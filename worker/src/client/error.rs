@@ -21,8 +21,10 @@ pub enum ClientError {
     Silent { who: String, after: Duration },
     #[error("{who} has not read any data for {} s", after.as_secs_f64())]
     NotTaken { who: String, after: Duration },
-    #[error("the request was rejected: {0}")]
+    #[error("{}{}", rejection_prefix(.0), .0)]
     Rejected(Reject),
+    #[error("the run has rolled back to its latest checkpoint, and this worker has to restart")]
+    RolledBack,
     #[error("this worker was removed from the run: {0}")]
     GivenUp(Reject),
     #[error("the run has ended: {0}")]
@@ -57,6 +59,17 @@ pub enum ClientError {
     UnknownVariable { name: String, known: String },
 }
 
+/// The rejections of collective calls and barriers explain themselves.
+fn rejection_prefix(reason: &Reject) -> &'static str {
+    match reason {
+        Reject::CallMismatch { .. }
+        | Reject::Absent { .. }
+        | Reject::OutOfStep { .. }
+        | Reject::InvalidCall { .. } => "",
+        _ => "the request was rejected: ",
+    }
+}
+
 impl ClientError {
     /// The exit code for a program that ends because of this.
     pub fn exit(&self) -> Exit {
@@ -77,6 +90,23 @@ impl ClientError {
     /// Whether the same request may succeed over a new connection.
     pub(crate) fn is_passing(&self) -> bool {
         matches!(self, Self::Lost { .. } | Self::GivenUp(_))
+    }
+
+    /// Whether a server or the coordinator cannot be reached.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.is_passing() || self.exit() == Exit::Network
+    }
+
+    pub(crate) fn invalid(reason: impl Into<String>) -> Self {
+        Self::Rejected(Reject::InvalidCall { reason: reason.into() })
+    }
+
+    /// Rejects an argument of more than `most` bytes.
+    pub(crate) fn check_length(what: &str, found: usize, most: usize) -> Result<(), Self> {
+        match found > most {
+            true => Err(Self::invalid(format!("{what} has {found} bytes, over the limit of {most}"))),
+            false => Ok(()),
+        }
     }
 
     /// Whether a shard has said that this life takes no part any more, or belongs to another history.

@@ -10,7 +10,7 @@ use futures_util::future::{BoxFuture, try_join, try_join_all};
 use parking_lot::Mutex;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use windlass_common::plan::Every;
-use windlass_common::wire::Body;
+use windlass_common::wire::{Body, Question, WorkerReport};
 use windlass_transport::ConnectionLost;
 use windlass_worker_core::{Effect, Encoder, Event, Feedback, Pull, Push, ResidualVersion};
 
@@ -19,6 +19,8 @@ use super::control_stream::{COORDINATOR, ControlStream, joining};
 use super::destination::{Destination, ShardDestination};
 use super::error::ClientError;
 use super::request::Next;
+use super::route::Route;
+use super::run_watch::Departure;
 use super::shard_replies::ShardReply;
 use super::shard_stream::{ResidualsToSend, connect};
 use super::streamed_push::OutgoingPush;
@@ -52,7 +54,7 @@ impl Client {
         let mut rejoins = 0;
         loop {
             let mut answered = self.requests(&mut effects, &mut going, &mut sink).await;
-            self.session.at(self.core.step());
+            self.session.at(self.core.step().max(self.world.step));
             if answered.as_ref().is_err_and(ClientError::is_unheard) {
                 // The coordinator knows why, and is about to say so.
                 let why = tokio::time::timeout(WORD, self.session.ended()).await;
@@ -228,6 +230,20 @@ impl Client {
         Ok(last)
     }
 
+    /// Rejoins while no push or pull is in flight.
+    pub(super) async fn rejoin_between_exchanges(
+        &mut self,
+        error: ClientError,
+        rejoins: &mut u32,
+    ) -> Result<(), ClientError> {
+        let mut effects = Vec::new();
+        self.join_until_joined(error, rejoins, &mut effects).await?;
+        for effect in &effects {
+            self.note(effect);
+        }
+        Ok(())
+    }
+
     /// Joins again, and once more where the network breaks meanwhile, as long as [`REJOINS_MAX`] allows. It
     /// is rare, and behind a pointer it takes no room in every exchange.
     fn join_until_joined<'a>(
@@ -238,7 +254,12 @@ impl Client {
     ) -> BoxFuture<'a, Result<(), ClientError>> {
         Box::pin(async move {
             loop {
-                tracing::warn!(%error, "rejoining");
+                if self.watch.has_rolled_back() {
+                    return Err(ClientError::RolledBack);
+                }
+                if !self.plan().is_averaging() {
+                    tracing::warn!(%error, "rejoining");
+                }
                 *rejoins += 1;
                 let mut pause = pin!(tokio::time::sleep(REJOIN_PAUSE * *rejoins));
                 tokio::select! {
@@ -259,6 +280,10 @@ impl Client {
     }
 
     async fn join_again(&mut self, effects: &mut Vec<Effect>) -> Result<(), ClientError> {
+        if self.plan().is_averaging() {
+            // Only the connections to other servers can be replaced: the loss of the control stream is a rollback.
+            return self.reconnect(self.options.connect_deadline, effects).await;
+        }
         for connection in &self.connections {
             connection.close(0, "rejoining");
         }
@@ -271,21 +296,46 @@ impl Client {
             within = within.max(Duration::from_secs(self.session.plan.cluster.rejoin_deadline_s));
         }
         let (run, coordinator) = (self.session.envelope.run, &self.options.coordinator);
-        let run_ends = &self.run_ends;
+        let watch = &self.watch;
         self.session =
-            ControlStream::join(&self.endpoint, coordinator, joining(false), within, patience, run_ends)
-                .await?;
+            ControlStream::join(&self.endpoint, coordinator, joining(false), within, patience, watch).await?;
         if self.session.envelope.run != run {
             return Err(ClientError::Ended("a different run is now at the coordinator's address".into()));
         }
-        (self.connections, self.links) =
-            connect(&self.endpoint, &self.session, &self.placement, within, patience.silence).await?;
+        // A script cannot return to an earlier stage, and must not push into a later training than its own.
+        let (own, of_run) = (self.watch.stage(), self.session.welcome.stage.stage);
+        let reached = self.barrier.map_or(own, |barrier| own.max(barrier.next()));
+        if of_run < own || of_run.training() > reached.training() {
+            self.watch.depart(Departure::RolledBack);
+            self.session.close("restarting");
+            return Err(ClientError::RolledBack);
+        }
+        self.reconnect(within, effects).await?;
         self.session.beat(self.heartbeat());
-        effects.clear();
-        self.core.handle(self.session.admitted(), effects);
+        if let Some(stage) = self.barrier.filter(|&barrier| barrier < own) {
+            // The coordinator has to know again that this worker is idle.
+            self.session.ask(Question::Barrier { stage, report: WorkerReport::default() }).await?;
+        }
         if self.core.is_done() {
             self.session.say(Body::Done).await?;
         }
+        Ok(())
+    }
+
+    /// Connects to every shard, and repeats what the core still waits for.
+    async fn reconnect(&mut self, within: Duration, effects: &mut Vec<Effect>) -> Result<(), ClientError> {
+        if self.watch.has_rolled_back() {
+            return Err(ClientError::RolledBack);
+        }
+        let silence = self.options.patience.silence;
+        (self.connections, self.links) =
+            connect(&self.endpoint, &self.session, &self.placement, within, silence).await?;
+        let connect_within = self.options.connect_deadline;
+        self.route =
+            Route::new(&self.endpoint, &self.session, &self.connections, connect_within, &self.local_steps);
+        self.world.reroute(Arc::clone(&self.route));
+        effects.clear();
+        self.core.handle(self.session.admitted(), effects);
         Ok(())
     }
 }

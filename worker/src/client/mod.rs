@@ -10,12 +10,16 @@ mod encoding;
 mod error;
 mod exchange;
 mod gradient_buffers;
+mod group;
 mod heartbeat;
 mod io_driver;
 mod moments;
 mod overlapped;
 mod push_payload;
 mod request;
+mod route;
+mod run_watch;
+mod script;
 pub(crate) mod shard_replies;
 pub(crate) mod shard_stream;
 mod streamed_push;
@@ -23,23 +27,24 @@ pub(crate) mod streaming;
 mod timeline;
 mod timeouts;
 mod timing;
+mod transfer;
 mod values_encoding;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc::UnboundedReceiver;
 use windlass_common::exit::FailureKind;
-use windlass_common::ids::{ClientId, Step, VariableId, WorkerId};
+use windlass_common::ids::{ClientId, GroupId, Stage, Step, VariableId, WorkerId};
 use windlass_common::kernels::floats::Floats;
 use windlass_common::layout::Layout;
 use windlass_common::placement::Placement;
 use windlass_common::plan::{Mode, Plan};
 use windlass_common::slice_map::SliceMap;
-use windlass_common::wire::{Body, Reject, WorkerReport, check_metrics};
+use windlass_common::wire::{self, Body, OnFinished, Reject, WorkerReport, check_metrics};
 use windlass_transport::{Connection, Endpoint, Identity, IdentityError, Limits, Meter, Pool, Role};
 /// The former name of [`PushResult`].
 #[doc(hidden)]
@@ -47,22 +52,29 @@ pub use windlass_worker_core::PushResult as Taken;
 use windlass_worker_core::{AckPolicy, Encoder, Event, Worker};
 pub use windlass_worker_core::{PushResult, Work};
 
-pub use blocking::BlockingClient;
+use windlass_worker_core::collective::Compressor;
+pub use windlass_worker_core::collective::{Gathered, Reduce};
+
+pub use blocking::{BlockingClient, BlockingGroup};
 pub use error::ClientError;
 pub use gradient_buffers::Gradient;
+pub use group::Group;
 pub(crate) use moments::Describe;
 pub use overlapped::OverlappedPush;
 pub use request::Next;
 pub(crate) use request::Pushed;
+pub use run_watch::{Departure, RunWatch};
 pub use timeline::Timeline;
 pub use timeouts::{FAREWELL, LEAVE_WITHIN, Patience, SILENCE_MAX, STATUS_SILENCE_MAX};
 
 use crate::client::control_stream::{AssignedClients, ControlStream, joining};
 use crate::client::destination::Destination;
 use crate::client::gradient_buffers::Gradients;
+use crate::client::group::Calls;
 use crate::client::heartbeat::Heartbeat;
 use crate::client::push_payload::PushPayload;
 use crate::client::request::Ahead;
+use crate::client::route::Route;
 use crate::client::shard_stream::{ShardStream, connect};
 use crate::client::streamed_push::{OutgoingPush, StreamedPush};
 use crate::client::streaming::{Arrivals, GradientChunk};
@@ -114,8 +126,15 @@ pub struct Client {
     endpoint: Endpoint,
     options: JoinOptions,
     session: ControlStream,
-    /// Whether the coordinator has said that the run is about to end.
-    run_ends: Arc<AtomicBool>,
+    watch: Arc<RunWatch>,
+    route: Arc<Route>,
+    /// The collective calls of all workers, and their codec state. A call holds the lock while the client rejoins.
+    world: Calls,
+    compressor: Arc<tokio::sync::Mutex<Compressor>>,
+    /// The number of the last upload.
+    uploads: u64,
+    /// The last stage whose end this worker has reached.
+    barrier: Option<Stage>,
     /// Whether the start of training still waits for this worker's first request.
     is_loading: bool,
     /// Steps that this worker has made by itself between pushes.
@@ -170,7 +189,7 @@ impl Client {
             };
             let endpoint = Endpoint::client(&options.identity, &Limits::default())?;
             let (within, patience) = (options.connect_deadline, options.patience);
-            let (coordinator, run_ends) = (&options.coordinator, Arc::default());
+            let (coordinator, watch) = (&options.coordinator, Arc::<RunWatch>::default());
             let mut times = 0;
             let (mut session, placement, (connections, links)) = loop {
                 let joined = ControlStream::join(
@@ -179,7 +198,7 @@ impl Client {
                     joining(is_loading),
                     within,
                     patience,
-                    &run_ends,
+                    &watch,
                 )
                 .await;
                 let session = match joined {
@@ -215,11 +234,26 @@ impl Client {
             let cuts = SliceMap::new(&layout, &placement);
             let encoder = Encoder::of(&session.plan, &layout, &placement);
             let taken = PushResult::Unused;
+            watch.is_averaging.store(session.plan.is_averaging(), Ordering::Relaxed);
+            watch.set_stage(session.welcome.stage.stage);
+            let route = Route::new(&endpoint, &session, &connections, within, &local_steps);
+            let members = session.welcome.stage.world.clone();
+            let world = wire::Group { id: GroupId::WORLD, members, on_finished: OnFinished::Skip };
+            let Group { calls: mut world, compressor } =
+                Group::new(world, &session.plan, Arc::clone(&route), Arc::clone(&watch));
+            if session.plan.is_averaging() {
+                world.step = session.welcome.next.step;
+            }
             Ok(Self {
                 endpoint,
                 options,
                 session,
-                run_ends,
+                watch,
+                route,
+                world,
+                compressor: Arc::new(compressor.into()),
+                uploads: 0,
+                barrier: None,
                 is_loading,
                 local_steps,
                 connections,
@@ -385,10 +419,14 @@ impl Client {
     /// # Errors
     /// If the coordinator could not be told within [`Patience::farewell`].
     pub async fn leave(mut self, report: WorkerReport) -> Result<(), ClientError> {
+        self.watch.depart(Departure::Ended);
         let within = self.options.patience.leave;
         // The spans of its last steps stay with the run.
         self.timeline.sample(Instant::now());
-        let last = vec![self.heartbeat().body(self.core.step()), Body::Leave(self.times.with(report))];
+        let last = vec![
+            self.heartbeat().body(self.core.step().max(self.world.step)),
+            Body::Leave(self.times.with(report)),
+        ];
         let told = self.session.say_last(last, within).await;
         self.endpoint.shutdown(self.options.patience.farewell).await;
         told
@@ -423,6 +461,7 @@ impl Client {
     /// # Errors
     /// As [`abort`](Self::abort).
     pub async fn abort_as(mut self, reason: String, kind: Option<FailureKind>) -> Result<(), ClientError> {
+        self.watch.depart(Departure::Ended);
         let within = self.options.patience.farewell;
         let told = self.session.say_last(vec![Body::Abort { reason, kind }], within).await;
         self.endpoint.shutdown(within).await;
@@ -431,6 +470,7 @@ impl Client {
 
     /// Closes every connection without a word; this worker may join again.
     pub async fn close(self) {
+        self.watch.depart(Departure::Ended);
         self.endpoint.shutdown(self.options.patience.farewell).await;
     }
 

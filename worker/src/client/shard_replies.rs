@@ -287,6 +287,10 @@ fn in_words(wait: &Wait) -> String {
         Wait::Slowest { worker, clock, needed } => {
             format!("waiting for {worker}, which is at step {clock} and must reach step {needed}")
         }
+        Wait::Call { tag, missing } => {
+            let names: Vec<String> = missing.iter().map(ToString::to_string).collect();
+            format!("waiting for {} while {tag}", names.join(", "))
+        }
         Wait::Result { training } => {
             let names: Vec<String> = training.iter().map(ToString::to_string).collect();
             format!("waiting for the final parameters; still training: {}", names.join(", "))

@@ -60,6 +60,7 @@ pub(crate) fn plan(shards: u32) -> Plan {
             evaluate_every: 100,
             overlap: true,
             interval: None,
+            share: None,
         },
         optimizer: "sgd".parse().unwrap(),
         schedule: Schedule { rate: 0.1, warm_up: 0.0, shape: Shape::Constant },
@@ -124,6 +125,7 @@ impl Scene {
     /// Admits whoever asks, in this life, to go on from here.
     pub(crate) fn welcome(&self, next: Resume) -> Body {
         Body::Welcome(Welcome {
+            stage: Default::default(),
             plan: self.plan.to_text(),
             plan_hash: self.plan.hash(),
             servers: [&self.address].into_iter().chain(&self.others).map(SocketAddr::to_string).collect(),

@@ -85,6 +85,7 @@ fn header(status: &Status, plan: &Plan, pace: &Pace, width: usize) -> Vec<Line> 
         Goal::Examples(_) => status.examples.0 as f64 / status.examples_target.0.max(1) as f64,
     };
     let mut progress = match plan.goal() {
+        Goal::Rounds(_) if plan.is_open() => vec![format!("round {}", grouped(status.rounds))],
         Goal::Rounds(_) => {
             vec![format!("round {} of {}", grouped(status.rounds), grouped(status.rounds_target))]
         }
@@ -316,12 +317,7 @@ impl Section {
 fn blockers(status: &Status) -> BTreeMap<WorkerId, (usize, u64)> {
     let mut waiters: BTreeMap<WorkerId, (BTreeSet<WorkerId>, u64)> = BTreeMap::new();
     for blocked in &status.blocked {
-        let named = match &blocked.wait {
-            Wait::Pushes { missing, .. } | Wait::Result { training: missing } => missing.as_slice(),
-            Wait::Slowest { worker, .. } => std::slice::from_ref(worker),
-            Wait::Start | Wait::Close { .. } | Wait::Cohort { .. } => &[],
-        };
-        for &worker in named {
+        for &worker in blocked.wait.workers() {
             let entry = waiters.entry(worker).or_default();
             entry.0.insert(blocked.worker);
             entry.1 = entry.1.max(blocked.since_us);
@@ -341,6 +337,9 @@ fn describe(wait: &Wait) -> String {
         Wait::Close { step } => format!("the coordinator to close step {step}"),
         Wait::Cohort { step } => format!("a round that selects its clients; round {step} does not"),
         Wait::Slowest { worker, clock, needed } => format!("{worker} at clock {clock} to reach {needed}"),
+        Wait::Call { tag, missing } => {
+            format!("{}, while {tag}", list_ids("worker", missing.iter().map(|w| w.0)))
+        }
         Wait::Result { training } => {
             format!("the final model; {} still training", list_ids("worker", training.iter().map(|w| w.0)))
         }

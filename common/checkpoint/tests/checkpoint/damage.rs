@@ -116,7 +116,7 @@ fn the_line_before_the_manifest_is_taken_in_one_spelling_only() {
         words.join(" ")
     };
     let spellings = [
-        (with(2, "2"), "the manifest has format \"2\", but this version of Windlass reads format 1"),
+        (with(2, "3"), "the manifest has format \"3\", but this version of Windlass reads formats 1 to 2"),
         (with(2, "01"), "the manifest has format \"01\""),
         (with(3, &format!("+{}", words[3])), "the first line is not"),
         (with(3, &format!("0{}", words[3])), "the first line is not"),

@@ -60,7 +60,7 @@ pub(super) struct Checkpoints {
     pauses: bool,
     next: u64,
     /// Whether one is wanted now.
-    asked: bool,
+    pub(super) asked: bool,
     running: Option<Running>,
     /// When the last one was begun, and at which step.
     since: (Time, u64),
@@ -119,7 +119,11 @@ impl Checkpoints {
         self.last.is_some()
     }
 
-    fn is_due(&self, now: Time, steps: u64) -> bool {
+    pub(super) fn is_running(&self) -> bool {
+        self.running.is_some()
+    }
+
+    pub(super) fn is_due(&self, now: Time, steps: u64) -> bool {
         let (at, step) = self.since;
         let is_time = match self.every {
             Every::Never => false,
@@ -230,8 +234,8 @@ impl Coordinator {
     /// Ends a run that is shutting down if its last checkpoint is overdue or can never be completed.
     pub(super) fn give_up_ending(&mut self, now: Time, out: &mut Vec<Effect>) {
         let Some((reason, deadline)) = &self.checkpoints.last else { return };
-        let CheckpointStatus { newest, failure, .. } = &self.checkpoints.status;
-        let mut reason = match self.why_checkpoint_is_impossible() {
+        let failure = &self.checkpoints.status.failure;
+        let reason = match self.why_checkpoint_is_impossible() {
             Some(why) => format!("{reason}; a final checkpoint cannot be saved: {why}"),
             None if now < *deadline => return,
             None if failure.is_empty() => {
@@ -239,7 +243,18 @@ impl Coordinator {
             }
             None => format!("{reason}; could not save a final checkpoint within {GRACE_S} s: {failure}"),
         };
-        if let Some(newest) = newest {
+        self.fail_naming_checkpoint(reason, out);
+    }
+
+    /// Ends a run that is shutting down, and whose last checkpoint cannot be taken for this reason.
+    pub(super) fn end_without_checkpoint(&mut self, why: &str, out: &mut Vec<Effect>) {
+        if let Some((reason, _)) = &self.checkpoints.last {
+            self.fail_naming_checkpoint(format!("{reason}; a final checkpoint cannot be saved: {why}"), out);
+        }
+    }
+
+    fn fail_naming_checkpoint(&mut self, mut reason: String, out: &mut Vec<Effect>) {
+        if let Some(newest) = &self.checkpoints.status.newest {
             reason += &format!("; the latest checkpoint is {}", newest.number);
         }
         self.fail(reason, out);
@@ -248,11 +263,12 @@ impl Coordinator {
     /// Why the running checkpoint needs something that only a dead worker could provide. A worker that is merely
     /// silent may still come back.
     fn why_checkpoint_is_impossible(&self) -> Option<String> {
-        let running = self.checkpoints.running.as_ref()?;
+        let running = self.checkpoints.running.as_ref().filter(|_| self.averaging.is_none())?;
         let mut dead = self.workers.iter().filter(|(_, w)| w.member && w.state == WorkerState::Dead);
         dead.find_map(|(id, worker)| {
             // A worker that died after the checkpoint began may have sent its residuals.
-            if self.plan.codecs.push.is_biased() && worker.lost_at <= running.began {
+            let owes_residuals = !worker.has_finished() && !self.stages.stage.is_idle();
+            if self.plan.codecs.push.is_biased() && owes_residuals && worker.lost_at <= running.began {
                 return Some(format!("{id} died, and its compression residuals were lost with it"));
             }
             // In sync a push that reached only some shards is not voided: the worker has to send it again.
@@ -273,13 +289,23 @@ impl Coordinator {
                 self.to_all_shards(&Order::GoOn { checkpoint: number }, out);
                 self.checkpoint_failed(now, why, out);
             }
+        } else if self.phase == Phase::Training && self.averaging.is_some() {
+            self.checkpoint_restart_point(now, out);
         } else if self.phase == Phase::Training && self.checkpoints.is_due(now, self.steps_made()) {
             self.begin_checkpoint(now, out);
         }
         self.give_up_ending(now, out);
     }
 
-    fn begin_checkpoint(&mut self, now: Time, out: &mut Vec<Effect>) {
+    /// Whether some shard has yet to take its part of a checkpoint. Then an order could fall into the checkpoint on
+    /// some shards and after it on others.
+    pub(super) fn is_cutting(&self) -> bool {
+        let shards = self.plan.cluster.shards() as usize;
+        self.checkpoints.running.as_ref().is_some_and(|running| running.taken.len() < shards)
+    }
+
+    /// Starts the bookkeeping of the next checkpoint, and returns its number.
+    pub(super) fn open_checkpoint(&mut self, now: Time) -> u64 {
         let steps = self.steps_made();
         let number = self.checkpoints.next;
         let checkpoints = &mut self.checkpoints;
@@ -297,14 +323,22 @@ impl Coordinator {
             state: RunState::default(),
             is_written: false,
         });
+        number
+    }
+
+    fn begin_checkpoint(&mut self, now: Time, out: &mut Vec<Effect>) {
+        let number = self.open_checkpoint(now);
         match self.checkpoints.pauses {
             true => self.to_all_shards(&Order::Pause { checkpoint: number }, out),
             false => self.cut(BTreeMap::new(), out),
         }
     }
 
-    fn cut(&mut self, before: BTreeMap<WorkerId, Sequence>, out: &mut Vec<Effect>) {
-        let state = self.run_state();
+    pub(super) fn cut(&mut self, before: BTreeMap<WorkerId, Sequence>, out: &mut Vec<Effect>) {
+        let state = match &self.averaging {
+            Some(averaging) => averaging.at_restart_point(self.run_state()),
+            None => self.run_state(),
+        };
         let Some(running) = &mut self.checkpoints.running else { return };
         running.state = state;
         let order =
@@ -396,7 +430,7 @@ impl Coordinator {
         status.failure.clear();
         out.push(Effect::Checkpointed { number, failure: None });
         // One that was begun before the run was told to end lacks what was done since.
-        let holds_all = !self.checkpoints.asked;
+        let holds_all = !self.checkpoints.asked && !self.has_unsaved_restart_point();
         if let Some((reason, _)) = self.checkpoints.last.take_if(|_| holds_all) {
             self.fail(format!("{reason}; progress is saved in checkpoint {number}"), out);
         } else if self.checkpoints.last.is_some() {
@@ -432,7 +466,7 @@ impl Coordinator {
     pub(super) fn server_gone(&mut self, why: String, out: &mut Vec<Effect>) {
         let keeps = self.plan.cluster.replicas > 0 && self.is_placed();
         let has_none = self.checkpoints.every == Every::Never && self.checkpoints.status.newest.is_none();
-        if !keeps && has_none {
+        if !keeps && has_none && self.averaging.is_none() {
             self.fail(why, out);
         } else if !self.has_ended() {
             self.failure = Some(why.clone());

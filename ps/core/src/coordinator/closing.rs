@@ -81,6 +81,18 @@ impl Closing {
         self.expected = ready.iter().copied().collect();
     }
 
+    /// Starts a stage with these workers. The shards have settled every push of the stage before.
+    pub(crate) fn restart(&mut self, ready: &[WorkerId]) {
+        (self.done, self.arrived, self.complete) = Default::default();
+        self.begin(ready);
+    }
+
+    /// The complete pushes in a buffer that is not full, if there are any.
+    pub(crate) fn trailing(&self) -> Option<Vec<Entry>> {
+        let is_trailing = matches!(self.enough, Enough::Buffer(_)) && !self.complete.is_empty();
+        is_trailing.then(|| self.complete.iter().copied().collect())
+    }
+
     /// The step that is open.
     pub(crate) fn open(&self) -> Step {
         self.open

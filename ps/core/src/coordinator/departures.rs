@@ -114,6 +114,9 @@ impl Coordinator {
         let deadline = self.plan.cluster.stall_deadline_s;
         let stalled = self.shard_reports.holding().find(|(id, since)| {
             let since = |w: &Worker| w.stepped.max(*since);
+            if self.workers.get(id).is_some_and(|w| self.is_idle(w)) {
+                return false;
+            }
             self.workers.get(id).is_some_and(|w| w.is_ready() && now >= since(w).plus_seconds(deadline))
         });
         let Some((id, _)) = stalled else { return };
@@ -144,7 +147,16 @@ impl Coordinator {
         why: &str,
         out: &mut Vec<Effect>,
     ) {
+        if self.is_irreplaceable(id) {
+            self.roll_back_soon(now, format!("{id} was lost: {why}"));
+        }
+        // In a run that is shutting down, an idle worker may have had further trainings ahead of it.
+        let has_left = self.may_exit(id) && !self.checkpoints.is_last() && !self.is_rolling_back();
         let Some(worker) = self.workers.get_mut(&id) else { return };
+        if let Some(session) = worker.session.filter(|_| has_left) {
+            let report = WorkerReport { finished: true, ..worker.report };
+            return self.worker_left(now, session, report, out);
+        }
         worker.session = None;
         if worker.is_active() {
             worker.lost_at = now;

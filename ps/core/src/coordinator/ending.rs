@@ -32,9 +32,14 @@ impl Coordinator {
     /// goal, none needs to come back.
     pub(super) fn finish_if_all_gone(&mut self, out: &mut Vec<Effect>) {
         if self.phase == Phase::Training
+            && !self.is_rolling_back()
             && self.first_finished().is_some()
             && self.workers.values().all(|w| !w.is_active())
         {
+            if self.stages.stage.is_idle() && !std::mem::replace(&mut self.all_done, true) {
+                // Workers have left without asking for the result, and observers still wait for snapshots.
+                self.to_all_shards(&Order::Conclude, out);
+            }
             self.phase = Phase::Finishing;
             self.settle_the_lost(out);
             self.finalize_if_settled(out);
@@ -51,6 +56,9 @@ impl Coordinator {
         out.push(Effect::Membership { worker: id, what: "finished training".into() });
         self.closing.done(id);
         self.to_all_shards(&Order::Done { worker: id }, out);
+        if self.plan.training.share.is_some() {
+            self.finish_stage(id, out);
+        }
         self.conclude_if_all_done(out);
         if self.phase == Phase::Training {
             self.close_if_due(now, out);
@@ -64,7 +72,11 @@ impl Coordinator {
         let mut members = self.workers.values().filter(|w| w.member || !self.is_elastic());
         let has_ended = |w: &Worker| w.is_done || w.state == WorkerState::Left || has_all && !w.is_active();
         let is_asked = self.workers.values().any(|w| w.is_done);
+        let is_asked = is_asked && self.are_finishes_flushed();
         if self.phase == Phase::Training && !self.all_done && is_asked && members.all(has_ended) {
+            if self.plan.training.share.is_some() {
+                self.apply_trailing_pushes(self.now, out);
+            }
             self.all_done = true;
             self.to_all_shards(&Order::Conclude, out);
         }
@@ -116,6 +128,10 @@ impl Coordinator {
             Membership::Elastic { .. } => self.fail_if_deserted(now, deadline, out),
         }
         let (Some(left), Phase::Training) = (self.first_finished(), self.phase) else { return };
+        if self.stages.stage.is_idle() && !self.all_done {
+            // Idle workers may take as long as they like.
+            return;
+        }
         let since = *self.ending.get_or_insert(now);
         let is_finished = self.has_all();
         if !is_finished && now >= since.plus_seconds(FINISHED_WITHIN_S) {
@@ -135,7 +151,7 @@ impl Coordinator {
     }
 
     /// Whether the training has all its rounds or examples, or nobody is left who would go on with it.
-    fn has_all(&self) -> bool {
+    pub(super) fn has_all(&self) -> bool {
         match &self.rounds {
             _ if self.all_done => true,
             Some(rounds) => rounds.are_over(),

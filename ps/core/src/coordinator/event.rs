@@ -3,7 +3,7 @@
 use windlass_common::exit::FailureKind;
 use windlass_common::ids::{ClientId, MembershipVersion, ServerId, ShardId, Step, WorkerId};
 use windlass_common::records::Placed;
-use windlass_common::wire::{Body, Entry, Member, Meter, Order, Report, Stop, Task, WorkerReport};
+use windlass_common::wire::{Body, Entry, Member, Meter, Order, Question, Report, Stop, Task, WorkerReport};
 
 use super::checkpoints::Complete;
 use super::replica_placement::Copy;
@@ -85,6 +85,15 @@ pub enum Event {
         /// Its control stream.
         session: SessionId,
     },
+    /// A worker waits at a barrier, publishes or posts.
+    Asked {
+        /// Its control stream.
+        session: SessionId,
+        /// The number of the request, for its answer.
+        number: u64,
+        /// The request.
+        question: Question,
+    },
     /// A worker has left of its own will.
     WorkerLeft {
         /// Its control stream.
@@ -158,7 +167,7 @@ pub enum Event {
         /// The round.
         step: Step,
     },
-    /// An observer wants the open round to be the last.
+    /// An observer wants training to end early.
     Conclude {
         /// Its control stream.
         session: SessionId,

@@ -251,6 +251,7 @@ fn of_worker(of: &Coordinator, status: &Status, worker: &WorkerStatus) -> Option
                 seconds(us),
                 of.plan.cluster.lease_s
             )),
+            _ if of.is_idle(known) => None,
             _ => of_holding(of, status, worker),
         },
         WorkerState::Expected | WorkerState::Left => None,

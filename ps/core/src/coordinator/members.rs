@@ -7,10 +7,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use windlass_common::ids::{Incarnation, Sequence, ShardId, Step, WorkerId};
+use windlass_common::ids::{Incarnation, Sequence, ShardId, Stage, Step, WorkerId};
 use windlass_common::plan::Membership;
 use windlass_common::wire::{Body, Member, Order, Phase, Reject, Resume, Task, WorkerReport, WorkerState};
 
+use super::publishing::Publishing;
 use super::{Coordinator, Effect};
 use crate::rules::{self, Apply, Rejoin};
 use crate::{SessionId, Time};
@@ -29,6 +30,13 @@ pub(super) struct Worker {
     pub(super) is_loading: bool,
     /// Whether it makes no further push.
     pub(super) is_done: bool,
+    /// Once it has finished the current stage: the flush after which all its pushes have been reported.
+    pub(super) finished: Option<u64>,
+    /// The stage after the last barrier that this incarnation has reached.
+    pub(super) reached: Stage,
+    /// The number of its request to pass a barrier, and the stage that ends there.
+    pub(super) barrier: Option<(u64, Stage)>,
+    pub(super) publishing: Option<Publishing>,
     /// Whether it has reported that it cannot take part.
     has_withdrawn: bool,
     /// The answers of the shards, until all of them know this incarnation.
@@ -73,6 +81,10 @@ impl Worker {
             member: false,
             is_loading: false,
             is_done: false,
+            finished: None,
+            reached: Stage(0),
+            barrier: None,
+            publishing: None,
             has_withdrawn: false,
             pending: None,
             settled_at: None,
@@ -104,7 +116,7 @@ impl Worker {
 
     /// Whether it takes part, every shard knows it, and it is yet to push.
     fn is_training(&self) -> bool {
-        self.is_ready() && !self.is_done
+        self.is_ready() && !self.is_done && !self.has_finished()
     }
 
     /// Gives the worker an incarnation that nobody has, so that whatever its last one has sent is refused
@@ -113,6 +125,7 @@ impl Worker {
         self.incarnation = self.incarnation.next();
         self.pending = Some(Pending::default());
         self.settled_at = None;
+        (self.barrier, self.publishing) = (None, None);
     }
 }
 
@@ -136,7 +149,8 @@ impl Coordinator {
 
     /// The workers that take part, that every shard knows and that are yet to push, in order of rank.
     pub(super) fn ready(&self) -> Vec<WorkerId> {
-        self.workers.iter().filter(|(_, w)| w.is_training()).map(|(&id, _)| id).collect()
+        let is_idle = self.stages.stage.is_idle();
+        self.workers.iter().filter(|(_, w)| w.is_training() && !is_idle).map(|(&id, _)| id).collect()
     }
 
     /// The number of workers that training needs to begin: those planned, minus any that are excused.
@@ -174,6 +188,11 @@ impl Coordinator {
             out.push(Effect::Send { session, body: Body::Refused(Reject::Ended) });
             return;
         }
+        if self.is_irreplaceable(id) || self.is_rolling_back() {
+            // The rollback closes this connection, and the worker then joins the next lineage.
+            self.roll_back_soon(now, format!("{id} has restarted"));
+            return;
+        }
         let Some(worker) = self.workers.get_mut(&id) else {
             out.push(Effect::Send { session, body: Body::Refused(Reject::UnknownWorker { worker: id }) });
             return;
@@ -192,12 +211,13 @@ impl Coordinator {
             member: true,
             is_loading,
             is_done: worker.is_done,
+            finished: worker.finished,
             pending: Some(Pending::default()),
             report: worker.report,
             bytes: worker.bytes,
             ..Worker::expected(now)
         };
-        let is_done = worker.is_done;
+        let is_done = worker.is_done || worker.has_finished();
         self.leave_open_step(id);
         if is_done {
             self.closing.done(id);
@@ -279,6 +299,10 @@ impl Coordinator {
         if let (Some(slowest), Apply::Immediate { .. } | Apply::Mix { .. }) = (slowest_then, apply) {
             next.step = next.step.max(slowest);
         }
+        if let (true, Apply::Hold { .. }) = (self.stages.stage.is_idle(), apply) {
+            // The open step is the first of the next training.
+            next.step = step;
+        }
         pending.next = Some(next);
         let order = Order::Settle { worker: id, incarnation, next, void_missing: !is_first };
         self.to_all_shards(&order, out);
@@ -357,6 +381,7 @@ impl Coordinator {
         if !self.is_elastic() || self.phase != Phase::Training {
             return;
         }
+        self.retire_from_round(self.now, out);
         let members = self.members();
         let Some(rounds) = &mut self.rounds else { return };
         if let Some((step, tasks)) = rounds.deal_anew(&self.hosts, &members) {

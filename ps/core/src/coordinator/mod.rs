@@ -1,15 +1,20 @@
 //! Decides which workers take part in a run, when steps close for all shards, and when the run is over.
 
+mod averaging;
 mod checkpoints;
 mod closing;
 mod departures;
 mod ending;
 mod event;
 mod explain;
+mod flushes;
 mod members;
+mod posts;
 mod progress;
+mod publishing;
 mod replica_placement;
 mod rounds;
+mod stages;
 mod start;
 mod status;
 
@@ -18,23 +23,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use windlass_common::cohort::ClientAssignment;
 use windlass_common::exit::FailureKind;
 use windlass_common::ids::{
-    ClientId, Incarnation, Lineage, MembershipVersion, RunId, ServerId, ShardId, Step, WorkerId,
+    ClientId, Incarnation, Lineage, MembershipVersion, RunId, ServerId, ShardId, Stage, Step, WorkerId,
 };
 use windlass_common::plan::{Mode, Plan};
 use windlass_common::wire::{
     Body, Entry, Order, Phase, Reject, Replicas, Report, Resume, Stop, Welcome, WorkerReport,
 };
 
+pub use averaging::ROLLBACK_WITHIN_S;
 pub use checkpoints::{AGAIN_AFTER_S, Complete, GRACE_S, RunState, TAKEN_WITHIN_S};
 pub use event::{Effect, Event};
 pub use replica_placement::{Copy, PLACED_AGAIN_S, SEATED_WITHIN_S};
 pub use windlass_common::records::Placed;
 
+use crate::coordinator::averaging::Averaging;
 use crate::coordinator::checkpoints::Checkpoints;
 use crate::coordinator::closing::Closing;
+use crate::coordinator::flushes::Flushes;
 use crate::coordinator::members::Worker;
+use crate::coordinator::posts::Posts;
 use crate::coordinator::progress::Progress;
 use crate::coordinator::rounds::Rounds;
+use crate::coordinator::stages::Stages;
 use crate::coordinator::status::ShardReports;
 use crate::rules::{self, Rejoin};
 use crate::shard::ShardState;
@@ -107,6 +117,13 @@ pub struct Coordinator {
     unstored: Option<(Time, String)>,
     /// Why a log of the run cannot be written; empty while it can.
     unwritten_log: String,
+    stages: Stages,
+    flushes: Flushes,
+    posts: Posts,
+    /// The number of publications in this lineage.
+    publications: u64,
+    /// `None` in a pushing run.
+    averaging: Option<Averaging>,
 }
 
 #[derive(Debug)]
@@ -136,6 +153,8 @@ pub struct Restore {
     pub next: u64,
     /// The newer checkpoints that are damaged, in words; empty if there are none.
     pub damaged: String,
+    /// The stage of the run.
+    pub stage: Stage,
 }
 
 impl Restore {
@@ -156,14 +175,16 @@ impl Restore {
             state.examples = state.examples.max(shard.examples);
         }
         if let Some(first) = shards.first() {
-            state.steps = first.version.0;
+            state.steps = first.steps();
         }
         // Shards that have reached the goal ignore a step that the coordinator still closes.
         if let Some(open) = shards.iter().map(|shard| shard.open).max() {
             state.open = state.open.min(open);
         }
         let checkpoint = Some(checkpoint);
-        Self { checkpoint, members, slowest, ..Self::from_the_beginning(state, next) }
+        // A failover may catch the shards in different stages. No worker has passed that barrier then.
+        let stage = shards.iter().map(|shard| shard.stage).min().unwrap_or_default();
+        Self { checkpoint, members, slowest, stage, ..Self::from_the_beginning(state, next) }
     }
 
     /// Goes on from the initial values, if no checkpoint was complete.
@@ -177,6 +198,7 @@ impl Restore {
             slowest: Step(0),
             next,
             damaged: String::new(),
+            stage: Stage(0),
         }
     }
 
@@ -235,6 +257,11 @@ impl Coordinator {
             rounds,
             progress: Progress::from(state.examples, state.steps),
             shard_reports: ShardReports::default(),
+            stages: Stages::new(&plan, restore.as_ref().map_or(Stage(0), |restore| restore.stage)),
+            flushes: Flushes::new(plan.cluster.shards()),
+            posts: Posts::default(),
+            publications: 0,
+            averaging: Averaging::new(&plan, &state),
             checkpoints,
             restore,
             results: BTreeMap::new(),
@@ -282,7 +309,14 @@ impl Coordinator {
     /// Handles an event, and adds what is to be done to `out`.
     pub fn handle(&mut self, now: Time, event: Event, out: &mut Vec<Effect>) {
         self.now = now;
+        // These come with every push, and cannot complete a barrier or a publication.
+        let is_routine = matches!(
+            event,
+            Event::Heartbeat { .. }
+                | Event::Report { report: Report::Arrived { .. } | Report::Records(_), .. }
+        );
         match event {
+            Event::Asked { session, number, question } => self.asked(session, number, question, out),
             Event::ServerJoined { session, server, address, copies } => {
                 self.server_joined(session, server, (address, copies), out)
             }
@@ -329,6 +363,9 @@ impl Coordinator {
             Event::Unwritten(why) => self.unwritten_log = why,
             Event::Tick => self.tick(now, out),
         }
+        if !is_routine {
+            self.advance(now, out);
+        }
     }
 
     fn report(&mut self, now: Time, shard: ShardId, report: Report, out: &mut Vec<Effect>) {
@@ -358,7 +395,12 @@ impl Coordinator {
             Report::Paused { checkpoint, next } => self.paused(shard, checkpoint, next, out),
             Report::Taken { checkpoint } => self.taken(shard, checkpoint),
             Report::Kept { checkpoint, part } => self.kept(now, shard, checkpoint, part, out),
-            Report::Shard(report) => self.shard_reports.report(now, shard, report),
+            Report::Shard(report) => {
+                let report = self.with_barrier_waits(shard, report);
+                self.shard_reports.report(now, shard, report);
+            }
+            Report::Flushed { number } => self.flushes.report(shard, number),
+            Report::RestartPoint { is_wanted } => self.restart_point_reported(is_wanted),
             // It is only logged.
             Report::EvaluationPoint { .. } => {}
             Report::Replicated => self.replicated(shard, out),
@@ -376,9 +418,13 @@ impl Coordinator {
 
     /// Opens the next round, if the run has rounds.
     fn open_round(&mut self, now: Time, out: &mut Vec<Effect>) {
+        if self.rounds.is_none() || self.stages.stage.is_idle() {
+            return;
+        }
         let members = self.members();
+        let retired = self.retired();
         let Some(rounds) = &mut self.rounds else { return };
-        if let Some((step, tasks)) = rounds.open(now, &self.hosts, &members) {
+        if let Some((step, tasks)) = rounds.open(now, &self.hosts, &members, &retired) {
             out.push(Effect::Opened { step, tasks: tasks.clone() });
             self.to_all_shards(&Order::Open { step, tasks }, out);
         } else if rounds.ended_early() {
@@ -447,9 +493,8 @@ impl Coordinator {
         if self.phase != Phase::Training || !self.observers.contains(&session) {
             return;
         }
-        let Some(rounds) = &mut self.rounds else {
-            let reason = Reject::NotAllowed { role: "an observer of a run without rounds".into() };
-            out.push(Effect::Send { session, body: Body::Refused(reason) });
+        let Some(rounds) = self.rounds.as_mut().filter(|_| self.plan.training.share.is_none()) else {
+            self.stop_training(out);
             return;
         };
         if rounds.are_over() {
@@ -497,6 +542,7 @@ impl Coordinator {
             clients,
             checkpoints: String::new(),
             begins: self.begins(),
+            stage: self.stages.info(),
         })
     }
 

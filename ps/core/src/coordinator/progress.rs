@@ -64,6 +64,9 @@ impl Progress {
                 *mean += (newest - *mean) / STALENESS_PUSHES;
                 self.steps = self.steps.max(version.0);
                 self.first_applied_us.get_or_insert(record.at_us);
+                if record.examples == 0 {
+                    continue;
+                }
                 self.loss = Some(match self.loss {
                     Some(mean) if mean.is_finite() => mean + (record.loss - mean) / LOSS_PUSHES,
                     _ => record.loss,
@@ -106,8 +109,8 @@ impl Progress {
             examples_target: if plan.is_open() { Examples(0) } else { plan.examples_target() },
             rounds,
             rounds_target: match plan.goal() {
-                Goal::Rounds(total) => total,
-                Goal::Examples(_) => 0,
+                Goal::Rounds(total) if !plan.is_open() => total,
+                Goal::Rounds(_) | Goal::Examples(_) => 0,
             },
             steps: self.steps,
             pushes: self.pushes,

@@ -25,6 +25,7 @@ use super::checkpoints::{Checkpoints, RunState};
 use super::closing::Closing;
 use super::progress::Progress;
 use super::rounds::Rounds;
+use super::stages::Stages;
 use super::{Coordinator, Effect, Restore, Server};
 use crate::shard::ShardState;
 use crate::{SessionId, Time};
@@ -297,6 +298,7 @@ impl Coordinator {
         let status = std::mem::take(&mut self.checkpoints.status);
         self.checkpoints = Checkpoints::new(&self.plan, self.lineage, Some(&restore), now);
         self.checkpoints.status = CheckpointStatus { is_kept: true, ..status };
+        self.stages = Stages::new(&self.plan, restore.stage);
         self.restore = Some(restore);
     }
 

@@ -11,6 +11,8 @@
 //! still counts as a round.
 //!
 //! Cohorts follow from plan and round alone, not from the workers that are there, nor from earlier draws.
+//! The exception is workers that have finished training: their clients are not drawn, and a round that asks fewer
+//! clients than its cohort or quorum needs only those.
 //!
 //! Whether a round is over is asked at each push. So what that depends on is kept up to date, and not counted
 //! anew: a round asks up to 16,384 clients.
@@ -19,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use windlass_common::cohort::{self, ClientAssignment};
 use windlass_common::ids::{ClientId, Step, WorkerId};
-use windlass_common::plan::{Fedavg, Hosting, Plan};
+use windlass_common::plan::{Fedavg, Hosting, Plan, Sampler};
 use windlass_common::wire::{Entry, Task};
 
 use crate::Time;
@@ -142,13 +144,17 @@ impl Rounds {
         now: Time,
         hosts: &ClientAssignment,
         members: &[WorkerId],
+        retired: &[WorkerId],
     ) -> Option<(Step, Vec<Task>)> {
         if self.are_over() || members.is_empty() {
             return None;
         }
         let Fedavg { sampler, asked, hosting, deadline_ms, .. } = &self.fedavg;
         let chosen = cohort::choose(sampler, self.seed, self.closed, self.clients, &self.sizes, *asked);
-        let tasks = cohort::deal(*hosting, &chosen, &self.sizes, hosts, members);
+        let tasks = match retired {
+            [] => cohort::deal(*hosting, &chosen, &self.sizes, hosts, members),
+            _ => self.draw_without(retired, hosts, members)?,
+        };
         // The time of the first round begins with the first push or dropout.
         let deadline = deadline_ms.filter(|_| self.is_warm).map(|ms| after(now, ms));
         let is_away = |w: WorkerId| self.given_up.contains(&w) || members.binary_search(&w).is_err();
@@ -156,6 +162,58 @@ impl Rounds {
         self.open = Some(Open::new(tasks.clone(), in_vain, deadline));
         self.is_warm = true;
         Some((Step(self.closed), tasks))
+    }
+
+    /// The tasks of a round in which these workers take no part; `None` if no client can be trained.
+    fn draw_without(
+        &self,
+        retired: &[WorkerId],
+        hosts: &ClientAssignment,
+        members: &[WorkerId],
+    ) -> Option<Vec<Task>> {
+        let Fedavg { sampler, asked, hosting, .. } = &self.fedavg;
+        let trains = |worker: &WorkerId| retired.binary_search(worker).is_err();
+        let members = Vec::from_iter(members.iter().copied().filter(trains));
+        let is_available = |&client: &ClientId| *hosting == Hosting::Balanced || trains(&hosts.of(client));
+        let available = Vec::from_iter((0..self.clients).map(ClientId).filter(is_available));
+        if members.is_empty() || available.is_empty() {
+            return None;
+        }
+        let sizes =
+            Vec::from_iter(available.iter().filter_map(|client| self.sizes.get(client.index()).copied()));
+        // A list names clients by their number among all clients.
+        let sampler = if matches!(sampler, Sampler::List { .. }) { &Sampler::Uniform } else { sampler };
+        let count = available.len() as u32;
+        let places = cohort::choose(sampler, self.seed, self.closed, count, &sizes, count.min(*asked));
+        let chosen = Vec::from_iter(places.into_iter().map(|place| available[place.index()]));
+        Some(cohort::deal(*hosting, &chosen, &self.sizes, hosts, &members))
+    }
+
+    /// Withdraws the tasks of these workers, in order of rank, unless they have pushed for them. Returns the round's
+    /// tasks if they have changed. With none left, the round has never been open.
+    pub(crate) fn retire(&mut self, retired: &[WorkerId]) -> Option<(Step, Vec<Task>)> {
+        let open = self.open.as_mut().filter(|_| !retired.is_empty())?;
+        let pushed: BTreeSet<ClientId> = open.complete.iter().map(|entry| entry.client).collect();
+        let asked = open.tasks.len();
+        open.tasks
+            .retain(|task| retired.binary_search(&task.worker).is_err() || pushed.contains(&task.client));
+        if open.tasks.len() == asked {
+            return None;
+        }
+        open.count_missing();
+        let tasks = open.tasks.clone();
+        self.open.take_if(|open| open.tasks.is_empty());
+        Some((Step(self.closed), tasks))
+    }
+
+    /// Ends a stage. The time of the next round begins with its first push, as that of the first round does.
+    pub(crate) fn pause(&mut self) {
+        (self.open, self.is_warm) = (None, false);
+    }
+
+    /// Whether a worker was away for so long that nothing waits for it.
+    pub(crate) fn has_given_up(&self, worker: WorkerId) -> bool {
+        self.given_up.contains(&worker)
     }
 
     /// Assigns the clients of the open round whose workers have left to others, which train them from the
@@ -268,8 +326,8 @@ impl Rounds {
     ///
     /// A lost worker may come back, so its clients are given up only if there is a quorum without them.
     pub(crate) fn verdict(&self, now: Time, is_lost: impl Fn(WorkerId) -> bool) -> Option<Vec<Entry>> {
-        let Open { complete, missing, deadline, .. } = self.open.as_ref()?;
-        let Fedavg { cohort, quorum, .. } = self.fedavg;
+        let Open { complete, missing, deadline, tasks, .. } = self.open.as_ref()?;
+        let [cohort, quorum] = [self.fedavg.cohort, self.fedavg.quorum].map(|n| n.min(tasks.len() as u32));
         let has_quorum = complete.len() >= quorum as usize;
         let is_over = complete.len() >= cohort as usize
             || deadline.is_some_and(|deadline| now >= deadline)
@@ -330,7 +388,7 @@ mod tests {
     const MEMBERS: [WorkerId; 2] = [WorkerId(0), WorkerId(1)];
 
     fn open(rounds: &mut Rounds, now: u64) -> Option<(Step, Vec<Task>)> {
-        rounds.open(Time(now), &ClientAssignment::dealt(6, &MEMBERS), &MEMBERS)
+        rounds.open(Time(now), &ClientAssignment::dealt(6, &MEMBERS), &MEMBERS, &[])
     }
 
     fn push(rounds: &mut Rounds, clients: &[u32]) {

@@ -42,6 +42,8 @@ pub(super) struct ResidualCollector {
     /// The incarnations that have given all their residuals for some checkpoint.
     known: BTreeMap<WorkerId, Incarnation>,
     keeping: Option<Collecting>,
+    /// The workers that have finished the current training. They send no requests, so they cannot be asked.
+    excused: BTreeSet<WorkerId>,
 }
 
 /// What a shard knows of a worker's present incarnation.
@@ -83,6 +85,7 @@ impl ResidualCollector {
             lives: BTreeMap::new(),
             known: BTreeMap::new(),
             keeping: None,
+            excused: BTreeSet::new(),
         })
     }
 
@@ -122,7 +125,8 @@ impl<B: PushedGradient> Shard<B> {
         let unsettled: BTreeMap<WorkerId, Sequence> = self.ledger.unsettled().collect();
         left.table.cut(|worker| unsettled.get(&worker).copied().unwrap_or_default());
         let step = self.open;
-        let owed = self.ledger.members().map(|worker| {
+        let is_owing = |worker: &WorkerId| !left.excused.contains(worker) && !self.stage.is_idle();
+        let owed = self.ledger.members().filter(is_owing).map(|worker| {
             let sequence = unsettled.get(&worker).copied().unwrap_or_default();
             (worker, Owed { next: Resume { sequence, step }, asked: None })
         });
@@ -193,6 +197,26 @@ impl<B: PushedGradient> Shard<B> {
             left.table.complete();
             image.residuals = left.table.image();
             out.push(Effect::Image { checkpoint, image });
+        }
+    }
+
+    /// Completes checkpoints without the residuals of a worker that has finished the current training.
+    pub(super) fn excuse_from_residuals(&mut self, worker: WorkerId, out: &mut Vec<Effect>) {
+        let Some(left) = &mut self.left else { return };
+        left.excused.insert(worker);
+        if let Some(keeping) = &mut left.keeping {
+            keeping.owed.remove(&worker);
+        }
+        self.whole_if_given(out);
+    }
+
+    /// Starts a training without the residuals of the one before.
+    pub(super) fn reset_residuals(&mut self, out: &mut Vec<Effect>) {
+        self.comes_to_nothing("the next training began before all residuals had arrived".into(), out);
+        if let Some(left) = &mut self.left {
+            left.table.clear();
+            left.known.clear();
+            left.excused.clear();
         }
     }
 

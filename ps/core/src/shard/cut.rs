@@ -14,11 +14,13 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use windlass_common::ids::{Examples, Lineage, RunId, Sequence, ShardId, Step, Version, WorkerId};
+use windlass_common::ids::{Examples, Lineage, RunId, Sequence, ShardId, Stage, Step, Version, WorkerId};
 use windlass_common::plan::{Plan, PlanError};
-use windlass_common::wire::Report;
+use windlass_common::wire::{PublicationId, Report};
 
+use super::averaging::Averaging;
 use super::collect_residuals::ResidualCollector;
+use super::publications::{Publications, ScriptState};
 use super::{Effect, Request, Shard};
 use crate::Time;
 use crate::ledger::{Ledger, Row};
@@ -35,6 +37,8 @@ pub struct Image {
     pub slices: Vec<SliceState>,
     /// The residuals of clients.
     pub residuals: Residuals,
+    /// Its part of the script's state.
+    pub script: ScriptState,
 }
 
 /// The state of a shard apart from its values.
@@ -54,6 +58,22 @@ pub struct ShardState {
     pub partial: u64,
     /// The clock of each worker, and the outcomes of its last pushes.
     pub workers: Vec<Row>,
+    /// The stage of the run.
+    #[serde(default)]
+    pub stage: Stage,
+    /// The last publication.
+    #[serde(default)]
+    pub publication: PublicationId,
+    /// The number of versions that are publications and not optimizer steps.
+    #[serde(default)]
+    pub assignments: u64,
+}
+
+impl ShardState {
+    /// The number of optimizer steps.
+    pub fn steps(&self) -> u64 {
+        self.version.0.saturating_sub(self.assignments)
+    }
 }
 
 /// How far a shard is with a checkpoint.
@@ -82,7 +102,7 @@ impl<B: PushedGradient> Shard<B> {
         id: ShardId,
         image: Image,
     ) -> Result<Self, PlanError> {
-        let Image { state, slices, residuals } = image;
+        let Image { state, slices, residuals, script } = image;
         let mut shard = Self::new(plan, run, lineage, id)?;
         shard.begin_with(plan, state.version, slices)?;
         shard.ledger = Ledger::restored(rules::outcomes_max(plan), &state.workers);
@@ -95,13 +115,17 @@ impl<B: PushedGradient> Shard<B> {
         if shard.is_finished() {
             shard.snapshots.end(&mut Vec::new());
         }
+        shard.stage = state.stage;
+        shard.publications = Publications::restored(state.publication, state.assignments, script);
+        shard.averaging = Averaging::new(plan, || shard.image());
         Ok(shard)
     }
 
     /// What a checkpoint would hold of this shard now.
     pub fn image(&self) -> Image {
         let residuals = self.left.as_ref().map(|left| left.table.image()).unwrap_or_default();
-        Image { state: self.state(), slices: self.store.slices(), residuals }
+        let script = self.publications.state.clone();
+        Image { state: self.state(), slices: self.store.slices(), residuals, script }
     }
 
     /// The state of the shard apart from its values.
@@ -119,6 +143,9 @@ impl<B: PushedGradient> Shard<B> {
             made_us: self.made.at.0,
             partial: self.partial,
             workers: self.ledger.rows(held),
+            stage: self.stage,
+            publication: self.publications.last,
+            assignments: self.publications.assignments,
         }
     }
 
@@ -164,6 +191,13 @@ impl<B: PushedGradient> Shard<B> {
             Cut::Paused { .. } => false,
             Cut::Until { before, .. } => before.get(&worker).is_some_and(|before| sequence < *before),
         }
+    }
+
+    /// Takes a checkpoint of an averaging run, which holds the last restart point.
+    pub(super) fn cut_at_restart_point(&self, checkpoint: u64, out: &mut Vec<Effect>) {
+        let Some(averaging) = &self.averaging else { return };
+        out.push(Effect::Image { checkpoint, image: Box::new(averaging.restart_point.clone()) });
+        out.push(Effect::Report(Report::Taken { checkpoint }));
     }
 
     /// Takes the checkpoint if all pushes that belong to it are settled here.

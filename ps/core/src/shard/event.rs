@@ -1,14 +1,18 @@
 //! Lists everything that can happen to a shard, and everything it can ask for.
 
+use windlass_common::blob::Blob;
 use windlass_common::ids::{
     ClientId, Examples, Incarnation, Lineage, MembershipVersion, RunId, Sequence, Step, Version, WorkerId,
 };
-use windlass_common::wire::{Order, Outcome, Pull, Push, Record, Reject, Report, Resume, Wait};
+use windlass_common::wire::{
+    CallId, Chunk, ChunkResult, Envelope, Order, Outcome, PublicationId, Pull, Push, Record, Reject, Report,
+    Resume, Wait, WorkCounts,
+};
 
 use crate::SessionId;
 use crate::residuals::Residual;
-use crate::shard::Image;
-use crate::store::Snapshot;
+use crate::shard::{Image, ScriptState, Upload};
+use crate::store::{SliceValues, Snapshot};
 
 /// What can happen to a shard. `B` holds the gradient of a push.
 #[derive(Debug)]
@@ -17,6 +21,8 @@ pub enum Event<B> {
     Request(Request<B>),
     /// A worker sends a residual for a checkpoint.
     ResidualsSent(ResidualsSent),
+    /// A worker takes part in a collective call, publishes or fetches.
+    Script(ScriptRequest),
     /// An observer asks for the values at an evaluation point.
     PullSnapshot {
         /// Where the answer goes.
@@ -54,6 +60,28 @@ pub struct Request<B> {
     pub push: Option<(Push, B)>,
     /// The values it asks for.
     pub pull: Option<Pull>,
+}
+
+/// A worker's request that involves no push or pull.
+#[derive(Clone, Debug)]
+pub struct ScriptRequest {
+    /// Where the answer goes.
+    pub session: SessionId,
+    /// The worker, as its certificate says, with its run, lineage and incarnation.
+    pub from: Envelope,
+    /// What it asks for.
+    pub kind: ScriptRequestKind,
+}
+
+/// What a [`ScriptRequest`] asks for.
+#[derive(Clone, Debug)]
+pub enum ScriptRequestKind {
+    /// A chunk of a collective call, with its payload.
+    Chunk(Box<Chunk>, Blob),
+    /// The shard's part of a publication.
+    Upload(Upload),
+    /// The current parameters and the script's state.
+    Fetch,
 }
 
 /// A part of a worker's residuals for a checkpoint.
@@ -189,6 +217,36 @@ pub enum Reply {
         sequence: Option<Sequence>,
         /// Why it is refused.
         reason: Reject,
+    },
+    /// The result of a chunk of a collective call.
+    ChunkResult {
+        /// Its description.
+        result: Box<ChunkResult>,
+        /// The pieces of its payload.
+        payload: Vec<Blob>,
+    },
+    /// A collective call has failed.
+    CallFailed {
+        /// The call.
+        call: CallId,
+        /// Why it has failed.
+        reason: Reject,
+    },
+    /// A call or a fetch is still waiting.
+    Alive,
+    /// The shard has an upload.
+    Uploaded {
+        /// The work that it has counted, in an averaging run.
+        counts: WorkCounts,
+    },
+    /// The answer to a fetch.
+    Fetched {
+        /// The last publication.
+        publication: PublicationId,
+        /// The shard's parameters.
+        slices: Vec<SliceValues>,
+        /// Its part of the script's state.
+        state: ScriptState,
     },
     /// The evaluation point has not been reached.
     NotReached {

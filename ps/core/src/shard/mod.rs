@@ -1,16 +1,20 @@
 //! Decides, for one shard, when a push counts and when a pull is answered.
 
 mod apply;
+mod averaging;
 mod bases;
+mod calls;
 mod collect_residuals;
 mod cut;
 mod event;
 mod orders;
+mod publications;
 mod pull;
 mod push;
 mod replication_log;
 mod report;
 mod snapshots;
+mod stages;
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,25 +23,32 @@ use std::sync::Arc;
 
 use windlass_common::codec::{Codec, Patch};
 use windlass_common::ids::{
-    Incarnation, Lineage, MembershipVersion, RunId, ShardId, Step, Version, WorkerId,
+    GroupId, Incarnation, Lineage, MembershipVersion, RunId, ShardId, Stage, Step, Version, WorkerId,
 };
 use windlass_common::kernels::reduce::Contribution;
 use windlass_common::plan::{Goal, Membership, Plan, PlanError, Weights};
 use windlass_common::schedule::Schedule;
 use windlass_common::wire::{Entry, LoggedPush, Pull, Push, Reject, Task};
 
+use averaging::Averaging;
 use bases::Bases;
+pub use calls::GROUPS_MAX;
 pub use collect_residuals::GIVEN_WITHIN_S;
 use collect_residuals::ResidualCollector;
 use cut::Cut;
 pub use cut::{Image, ShardState};
-pub use event::{Effect, Event, Reply, Request, ResidualsPart, ResidualsSent};
+pub use event::{
+    Effect, Event, Reply, Request, ResidualsPart, ResidualsSent, ScriptRequest, ScriptRequestKind,
+};
+use publications::Publications;
+pub use publications::{ScriptState, Upload};
 use replication_log::ReplicationLog;
 pub use replication_log::{DIGEST_EVERY, LoggedFloats, ReplicationError};
 pub use report::{BLOCKED_MAX, STANDING_EVERY_S};
 use snapshots::Snapshots;
 pub use snapshots::{SNAPSHOTS_MAX, SNAPSHOTS_MIN, WAITERS_MAX};
 
+use crate::collective::GroupCalls;
 use crate::ledger::Ledger;
 use crate::residuals::Residuals;
 use crate::rules::{self, Apply, Rejoin, Release};
@@ -99,6 +110,16 @@ pub struct Shard<B> {
     left: Option<ResidualCollector>,
     /// When the shard has last reported its state.
     told: Time,
+    /// The number of shards in the run.
+    shards: u32,
+    stage: Stage,
+    /// The collective calls of this stage.
+    groups: BTreeMap<GroupId, GroupCalls>,
+    /// When the workers that wait in calls were last notified.
+    notified: Time,
+    publications: Publications,
+    /// `None` in a pushing run.
+    averaging: Option<Averaging>,
 }
 
 /// Answers to this session go nowhere.
@@ -195,11 +216,18 @@ impl<B: PushedGradient> Shard<B> {
             log: ReplicationLog::new(plan),
             left: ResidualCollector::new(plan, Residuals::new()),
             told: Time(0),
+            shards: placement.shards(),
+            stage: Stage(0),
+            groups: BTreeMap::new(),
+            notified: Time(0),
+            publications: Publications::default(),
+            averaging: None,
         };
         shard.store.expect_kept(rules::versions_kept(plan));
         shard.store.update_by(&placement, &plan.model.updates);
         shard.send_in(plan.codecs.pull, None);
         shard.keep_snapshot_if_due(&mut Vec::new());
+        shard.averaging = Averaging::new(plan, || shard.image());
         Ok(shard)
     }
 
@@ -258,11 +286,14 @@ impl<B: PushedGradient> Shard<B> {
         match event {
             Event::Request(request) => self.request(now, request, out),
             Event::ResidualsSent(given) => self.given(given, out),
+            Event::Script(request) => self.script_request(now, request, out),
             Event::PullSnapshot { session, point } => self.snapshots.ask(now, session, point, out),
             Event::Closed { session } => {
                 self.parked.retain(|_, p| p.session != session);
                 self.aside.retain(|_, r| r.session != session);
                 self.snapshots.forget(session);
+                self.groups.values_mut().for_each(|calls| calls.closed(session));
+                self.publications.closed(session);
             }
             Event::Order(order) => self.order(now, order, out),
             Event::Tick => self.tick(now, out),
@@ -332,6 +363,10 @@ impl<B: PushedGradient> Shard<B> {
         self.snapshots.tell_waiters(now, position, out);
         self.look_who_owes(now, out);
         self.tell_standing_if_due(now, out);
+        if now.seconds_since(self.notified) >= WAITING_NOTICE_S {
+            self.notified = now;
+            self.notify_waiting_calls(out);
+        }
     }
 
     fn position(&self) -> u64 {

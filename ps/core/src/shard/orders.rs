@@ -13,13 +13,16 @@ use crate::store::PushedGradient;
 impl<B: PushedGradient> Shard<B> {
     pub(super) fn order(&mut self, now: Time, order: Order, out: &mut Vec<Effect>) {
         let is_of_checkpoints = matches!(order, Order::Pause { .. } | Order::Cut { .. } | Order::GoOn { .. });
-        if !is_of_checkpoints && order != Order::Finalize {
+        // A standby has no uploads, so an assignment has a log entry of its own.
+        let is_local = matches!(order, Order::Finalize | Order::Assign { .. } | Order::Flush { .. });
+        if !is_of_checkpoints && !is_local {
             self.log_order(now, &order, out);
         }
         match order {
             Order::Membership { membership, members, departed } => {
                 let changed = self.ledger.set_members(membership, &members, &departed);
                 for Member { worker, incarnation } in changed {
+                    self.forget_requests_of(worker);
                     // This pull was parked for an earlier incarnation of the worker.
                     self.parked.remove(&worker);
                     if self.rejoin == Rejoin::Redo {
@@ -61,6 +64,22 @@ impl<B: PushedGradient> Shard<B> {
                 self.close_if_all_have_pushed(now, out);
                 self.release_parked(now, out);
             }
+            Order::Finished { worker } => {
+                self.excuse_from_residuals(worker, out);
+                self.ledger.done(worker);
+                self.close_if_all_have_pushed(now, out);
+                self.release_parked(now, out);
+            }
+            Order::Enter { stage } => self.enter(now, stage, out),
+            Order::Assign { worker, upload, publication, counts } => {
+                self.assign(now, (worker, upload), publication, counts, out);
+            }
+            Order::Flush { number } => out.push(Effect::Report(Report::Flushed { number })),
+            Order::WantCheckpoint => self.averaging.iter_mut().for_each(|run| run.request_checkpoint(out)),
+            Order::WantStop => self.averaging.iter_mut().for_each(|run| run.is_stopping = true),
+            Order::Cut { checkpoint, .. } if self.averaging.is_some() => {
+                self.cut_at_restart_point(checkpoint, out)
+            }
             Order::Start => {
                 self.started = true;
                 self.release_parked(now, out);
@@ -100,6 +119,8 @@ impl<B: PushedGradient> Shard<B> {
             Order::GoOn { checkpoint } => self.go_on(now, checkpoint, out),
         }
         self.take_cut_if_due(now, out);
+        self.complete_chunks(now, out);
+        self.answer_fetches(out);
     }
 
     fn void_up_to(

@@ -26,6 +26,12 @@ impl<B: PushedGradient> Shard<B> {
         for &slice in &pull.slices {
             self.shape.check_slice(slice, None)?;
         }
+        // In an averaging run several publications may have the same version.
+        let pull = Pull { have: pull.have.filter(|_| self.averaging.is_none()), ..pull };
+        let pull = match self.apply {
+            Apply::HoldAll | Apply::Hold { .. } | Apply::Round { .. } => pull,
+            _ => Pull { step: self.own_step(worker, pull.step), ..pull },
+        };
         self.answer(now, worker, Parked { session, pull, told: now }, out);
         Ok(())
     }
@@ -36,7 +42,7 @@ impl<B: PushedGradient> Shard<B> {
         // A finished shard shows them, too: another one may still lack that worker's last push.
         let again = self.values_again(parked.pull.step);
         let is_for_result = parked.pull.step == Step::RESULT;
-        let has_end = self.is_finished() && again.is_none() || self.ledger.is_done(worker);
+        let has_end = self.is_finished() && again.is_none() || self.has_stopped(worker);
         // A restored shard may be finished before all workers have joined again.
         if self.started && has_end && !is_for_result {
             out.push(Effect::Reply { session, reply: Reply::Finished { examples: self.made.examples } });
@@ -57,6 +63,11 @@ impl<B: PushedGradient> Shard<B> {
         self.anew.retain(|task| task.worker != worker);
         let reply = Reply::Values { step, snapshot, have, slices, clients, in_place };
         out.push(Effect::Reply { session, reply });
+    }
+
+    /// Whether a worker makes no further push in this stage.
+    fn has_stopped(&self, worker: WorkerId) -> bool {
+        self.ledger.is_done(worker) || self.stage.is_idle()
     }
 
     /// The step and the values that answer a pull that need not wait.

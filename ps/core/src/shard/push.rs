@@ -50,6 +50,10 @@ impl<B: PushedGradient> Shard<B> {
             }
             Admission::New => {}
         }
+        if self.averaging.is_some() || self.stage.is_idle() {
+            let reason = "an averaging run, or a run between two trainings, accepts no pushes".into();
+            return Err(Reject::InvalidCall { reason });
+        }
         let newest = self.store.version();
         if base > newest {
             return Err(Reject::UnknownVersion { newest: newest.0, found: base.0 });

@@ -11,14 +11,18 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use windlass_common::blob::Blob;
 use windlass_common::codec::Patch;
 use windlass_common::ids::{Lineage, RunId, ShardId, Version, WorkerId};
 use windlass_common::kernels::reduce;
 use windlass_common::optimizer::State;
 use windlass_common::plan::{Plan, PlanError, Weights};
 use windlass_common::recycler::Recycler;
-use windlass_common::wire::{Entry, LogEntry, Order, Previous, Push, Record, ShardCopy};
+use windlass_common::wire::{
+    Entry, LogEntry, Order, Outcome, Previous, PublicationId, Push, Record, ShardCopy, StateSize,
+};
 
+use super::publications::{Publications, ScriptState};
 use super::{Effect, Held, NOBODY, Shard};
 use crate::Time;
 use crate::ledger::Ledger;
@@ -192,6 +196,40 @@ impl<B: PushedGradient> Shard<B> {
         Some(shared)
     }
 
+    pub(super) fn log_assignment(
+        &mut self,
+        publication: PublicationId,
+        slices: &[SliceValues],
+        state: Option<&ScriptState>,
+        out: &mut Vec<Effect>,
+    ) {
+        let floats = Vec::from_iter(slices.iter().chain(state.map(|state| state.part.words())).cloned());
+        let payload_bytes = floats.iter().map(|floats| 4 * floats.len() as u64).sum();
+        let log_entry = LogEntry::Assign { publication, state: state.map(ScriptState::size), payload_bytes };
+        self.tell(log_entry, LoggedFloats::Pieces(floats), out);
+    }
+
+    /// Repeats an assignment on the standby.
+    fn follow_assignment(
+        &mut self,
+        publication: PublicationId,
+        size: Option<StateSize>,
+        floats: &[f32],
+    ) -> Result<(), ReplicationError> {
+        let (mut rest, state) = split_state(floats, size.unwrap_or_default())?;
+        let (expected, found) = (self.shape.values(), rest.len() as u64);
+        if expected != found {
+            return Err(ReplicationError::Length { expected, found });
+        }
+        let slices = self.shape.parts.iter().map(|part| {
+            let (slice, later) = rest.split_at(part.values as usize);
+            rest = later;
+            Arc::new(slice.to_vec())
+        });
+        self.assign_between_steps(publication, slices.collect(), size.map(|_| state));
+        Ok(())
+    }
+
     pub(super) fn log_digest_if_due(&mut self, out: &mut Vec<Effect>) {
         let version = self.store.version();
         if self.log.is_told && version.0.is_multiple_of(DIGEST_EVERY) {
@@ -201,7 +239,13 @@ impl<B: PushedGradient> Shard<B> {
     }
 
     /// Reports what became of a push, and keeps the record until the log of the run is known to hold it.
-    pub(super) fn record(&mut self, record: Record, out: &mut Vec<Effect>) {
+    pub(super) fn record(&mut self, mut record: Record, out: &mut Vec<Effect>) {
+        // In the event log, versions count optimizer steps.
+        let assignments = self.publications.assignments;
+        record.base.0 = record.base.0.saturating_sub(assignments);
+        if let Outcome::Applied { version, .. } = &mut record.outcome {
+            version.0 -= assignments;
+        }
         if self.log.is_kept {
             self.log.records.push_back(record);
         }
@@ -282,6 +326,8 @@ impl<B: PushedGradient> Shard<B> {
         if let Some(previous) = &self.previous {
             floats.extend(previous.values().cloned());
         }
+        let state = &self.publications.state;
+        floats.extend((!state.part.is_empty()).then(|| Arc::clone(state.part.words())));
         let previous = self.previous.as_ref().map(|p| Previous {
             version: p.version,
             step: p.step,
@@ -310,6 +356,10 @@ impl<B: PushedGradient> Shard<B> {
             records: self.log.records.iter().copied().collect(),
             updates,
             previous,
+            stage: self.stage,
+            publication: self.publications.last,
+            assignments: self.publications.assignments,
+            state: state.size(),
             payload_bytes: floats.iter().map(|f| 4 * f.len() as u64).sum(),
         };
         (whole, floats)
@@ -330,6 +380,9 @@ impl<B: PushedGradient> Shard<B> {
     ) -> Result<Self, ReplicationError> {
         let placed = |error: PlanError| ReplicationError::Refused(error.to_string());
         let mut shard = Self::new(plan, run, lineage, id).map_err(placed)?;
+        let (floats, state) = split_state(floats, whole.state)?;
+        shard.stage = whole.stage;
+        shard.publications = Publications::restored(whole.publication, whole.assignments, state);
         let vectors = plan.optimizer.state_names().len();
         let has_reference = Patch::of(plan.codecs.pull).is_some();
         let (values, has_previous) = (shard.shape.values(), whole.previous.is_some());
@@ -409,6 +462,9 @@ impl<B: PushedGradient> Shard<B> {
                 self.close_with(Time(at_us), members, BTreeMap::new(), Some(floats.floats()), &mut unheard);
             }
             LogEntry::Order { at_us, order } => self.order(Time(at_us), order, &mut unheard),
+            LogEntry::Assign { publication, state, .. } => {
+                self.follow_assignment(publication, state, floats.floats())?
+            }
             LogEntry::Digest { version, digest: expected } => {
                 if version != self.store.version() {
                     return Err(ReplicationError::Version { expected: version, found: self.store.version() });
@@ -430,6 +486,9 @@ impl<B: PushedGradient> Shard<B> {
     pub fn into_lineage(mut self, lineage: Lineage, logged: u64, out: &mut Vec<Effect>) -> Self {
         self.lineage = lineage;
         self.started = false;
+        self.groups.clear();
+        let Publications { last, assignments, state, .. } = std::mem::take(&mut self.publications);
+        self.publications = Publications::restored(last, assignments, state);
         self.ledger.nobody_takes_part();
         self.parked.clear();
         self.aside.clear();
@@ -447,6 +506,15 @@ impl<B: PushedGradient> Shard<B> {
         out.extend(self.log.records.iter().copied().map(Effect::Record));
         self
     }
+}
+
+/// Splits the script's state off the end of a log entry's floats.
+fn split_state(floats: &[f32], size: StateSize) -> Result<(&[f32], ScriptState), ReplicationError> {
+    let (expected, found) = (size.part.div_ceil(4), floats.len() as u64);
+    let start = found.checked_sub(expected).ok_or(ReplicationError::Length { expected, found })?;
+    let (before, words) = floats.split_at(start as usize);
+    let part = Blob::from_words(words.to_vec(), size.part as usize);
+    Ok((before, ScriptState { part, total: size.total }))
 }
 
 #[cfg(test)]

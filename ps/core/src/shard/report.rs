@@ -37,14 +37,16 @@ impl<B: PushedGradient> Shard<B> {
             false => 0,
         };
         let kept = self.snapshots.len() as u64 * self.shape.values() * 4;
+        let of_script = self.call_bytes() + self.publications.state.part.len() as u64;
+        let counted = self.averaging.as_ref().map(|averaging| averaging.counts.steps);
         ShardReport {
             version: self.store.version(),
-            open: self.open,
+            open: counted.unwrap_or(self.open),
             queue: 0,
             held: u32::try_from(self.held.len()).unwrap_or(u32::MAX),
-            bytes: of_values + gradients + written + kept + 4 * self.left_out(),
+            bytes: of_values + gradients + written + kept + 4 * self.left_out() + of_script,
             parked: u32::try_from(self.parked.len()).unwrap_or(u32::MAX),
-            blocked: blocked.collect(),
+            blocked: blocked.chain(self.waiting_calls()).take(BLOCKED_MAX).collect(),
         }
     }
 }

@@ -103,6 +103,11 @@ impl Reference {
         memory
     }
 
+    /// The kind of its patches.
+    pub(super) fn patch(&self) -> Patch {
+        self.patch
+    }
+
     /// The whole reference, in order.
     pub(super) fn slices(&self) -> &[SliceValues] {
         &self.slices

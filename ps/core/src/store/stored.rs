@@ -50,6 +50,14 @@ pub(super) struct Change<'a> {
 }
 
 impl StoredSlice {
+    /// Replaces the values without reading the present ones.
+    pub(super) fn replace(&mut self, version: Version, values: SliceValues) {
+        assert_eq!(values.len(), self.current.len(), "the length of slice {}", self.part.slice);
+        self.earlier.renew(&mut self.written);
+        self.ages.clear();
+        (self.current, self.changed) = (values, version);
+    }
+
     /// Calls `make` to make the next values, in place of the present ones if nobody reads those.
     pub(super) fn change(&mut self, version: Version, sent_in: Option<Codec>, make: impl FnOnce(Change<'_>)) {
         let Self { rule, offset, current, state, spares, written, earlier, ages, .. } = self;

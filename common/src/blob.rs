@@ -1,0 +1,106 @@
+//! Holds opaque bytes in memory that can also be read as floats.
+
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytemuck::{cast_slice, cast_slice_mut};
+
+/// Immutable bytes, aligned for f32. Clones share the memory.
+#[derive(Clone, Default)]
+pub struct Blob {
+    words: Arc<Vec<f32>>,
+    len: usize,
+}
+
+impl Blob {
+    /// The first `len` bytes of these words.
+    ///
+    /// # Panics
+    /// If `words` is not the smallest number of words that holds `len` bytes.
+    pub fn from_words(words: Vec<f32>, len: usize) -> Self {
+        assert_eq!(words.len(), len.div_ceil(4), "the words of {len} bytes");
+        Self { words: Arc::new(words), len }
+    }
+
+    /// A copy of these pieces, concatenated.
+    pub fn concat(pieces: &[&[u8]]) -> Self {
+        let len = pieces.iter().map(|piece| piece.len()).sum::<usize>();
+        let mut words = vec![0.0; len.div_ceil(4)];
+        let (bytes, mut start): (&mut [u8], _) = (cast_slice_mut(&mut words), 0);
+        for piece in pieces {
+            bytes[start..start + piece.len()].copy_from_slice(piece);
+            start += piece.len();
+        }
+        Self::from_words(words, len)
+    }
+
+    /// The bytes as floats, the last one padded with zeros.
+    pub fn words(&self) -> &Arc<Vec<f32>> {
+        &self.words
+    }
+}
+
+impl std::ops::Deref for Blob {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &cast_slice(&self.words)[..self.len]
+    }
+}
+
+impl AsRef<[u8]> for Blob {
+    fn as_ref(&self) -> &[u8] {
+        self
+    }
+}
+
+impl From<&[u8]> for Blob {
+    fn from(bytes: &[u8]) -> Self {
+        Self::concat(&[bytes])
+    }
+}
+
+impl PartialEq for Blob {
+    fn eq(&self, other: &Self) -> bool {
+        **self == **other
+    }
+}
+
+impl fmt::Debug for Blob {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Blob({})", self.len)
+    }
+}
+
+/// The bytes of these floats.
+pub fn bytes_of_floats(floats: &[f32]) -> &[u8] {
+    cast_slice(floats)
+}
+
+/// The bytes that part `index` holds when `total` bytes are split evenly into `parts`.
+pub fn even_part(total: u64, parts: u32, index: u32) -> Range<usize> {
+    let boundary = |index: u32| (u128::from(total) * u128::from(index) / u128::from(parts)) as usize;
+    boundary(index)..boundary(index + 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_survive_in_any_length() {
+        let bytes: Vec<u8> = (0..=255).rev().collect();
+        for len in 0..10 {
+            assert_eq!(*Blob::concat(&[&bytes[..len / 2], &bytes[len / 2..len]]), bytes[..len]);
+        }
+    }
+
+    #[test]
+    fn even_parts_cover_every_byte_once() {
+        for (total, parts) in [(0, 3), (2, 5), (1000, 7)] {
+            let covered: Vec<usize> = (0..parts).flat_map(|index| even_part(total, parts, index)).collect();
+            assert_eq!(covered, Vec::from_iter(0..total as usize));
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! Lists the messages of collective calls, which travel in chunks between a worker and the shards.
+
+// What the archive macros derive (archived twins, resolvers) cannot carry docs or Debug of its own.
+#![allow(missing_docs, missing_debug_implementations)]
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use crate::codec::{Codec, Patch};
+use crate::ids::{GroupId, ShardId, Stage, Step, WorkerId};
+use crate::plan::{Codecs, WORKERS_MAX};
+
+/// Most elements of a reduce in one chunk: 512 KiB in f32.
+pub const CHUNK_ELEMENTS_MAX: u32 = 1 << 17;
+/// Most opaque bytes of one worker in one chunk.
+pub const CHUNK_BYTES_MAX: u32 = 4 * CHUNK_ELEMENTS_MAX;
+/// Most segments in one chunk, which bounds its header.
+pub const SEGMENTS_MAX: usize = 1024;
+/// Longest note of a reduce, in bytes. Notes are sent with the first chunk.
+pub const NOTE_BYTES_MAX: usize = 64 << 10;
+/// Longest tag of a call, in bytes.
+pub const TAG_BYTES_MAX: usize = 1024;
+/// Most chunks of one worker and group that a shard holds or has answered without an acknowledgment. This bounds
+/// a shard's memory, whatever the length of a call.
+pub const WINDOW_MAX: usize = 8;
+/// Positive weights lie in this range, so that their sum is a normal f32.
+pub const WEIGHT_RANGE: std::ops::RangeInclusive<f64> = 1e-30..=1e30;
+
+/// The position of a call among those of its group. Every stage counts from 0.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
+pub struct CallId {
+    pub stage: Stage,
+    pub sequence: u64,
+}
+
+/// The workers that make calls together. All of them must describe their group alike.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Group {
+    pub id: GroupId,
+    /// In ascending order, which is the order of every reduction.
+    pub members: Vec<WorkerId>,
+    pub on_finished: OnFinished,
+}
+
+impl Group {
+    /// The shard that receives a chunk of this group. All calls have a chunk 0, so that shard sees every call.
+    pub fn shard_of(&self, index: u32, shards: u32) -> ShardId {
+        ShardId(((u64::from(self.id.0) + u64::from(index)) % u64::from(shards)) as u32)
+    }
+}
+
+/// What a call does about a member that has finished training.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum OnFinished {
+    /// It completes without that member.
+    Skip,
+    /// It fails, as in a process group of `torch.distributed`.
+    Fail,
+}
+
+/// What a call computes. Another reduction or element type is another variant.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum Operation {
+    /// The weighted mean of f32 elements. With `tensors`, which is a hash of the tensors' lengths, the plan's
+    /// codecs apply. Otherwise the call is exact.
+    Mean { elements: u64, tensors: Option<u64> },
+    /// Every member's bytes go to the receivers; `None` is all members. With one sender this is a broadcast or a
+    /// point-to-point message, and without any it is a barrier.
+    Gather { receivers: Option<Vec<WorkerId>> },
+}
+
+impl Operation {
+    /// The codecs of contributions and of the mean.
+    pub fn codecs(&self, of_plan: Codecs) -> Codecs {
+        match self {
+            // Patches refer to stored parameters, which a call does not have.
+            Self::Mean { tensors: Some(_), .. } if Patch::of(of_plan.pull).is_some() => {
+                Codecs { pull: Codec::F32, ..of_plan }
+            }
+            Self::Mean { tensors: Some(_), .. } => of_plan,
+            Self::Mean { tensors: None, .. } | Self::Gather { .. } => Codecs::default(),
+        }
+    }
+
+    /// Whether this member receives the opaque bytes of the others.
+    pub fn delivers_to(&self, worker: WorkerId) -> bool {
+        match self {
+            Self::Gather { receivers: Some(receivers) } => receivers.contains(&worker),
+            Self::Gather { receivers: None } | Self::Mean { .. } => true,
+        }
+    }
+}
+
+/// Everything about a call on which the members must agree.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Call {
+    pub group: Group,
+    pub id: CallId,
+    /// What the caller is doing, as a phrase that completes "worker 1 is ...".
+    pub tag: String,
+    pub operation: Operation,
+}
+
+/// Consecutive elements that are encoded together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Segment {
+    pub elements: u32,
+    /// The length of their encoding; 0 if the chunk carries no elements.
+    pub bytes: u32,
+}
+
+/// The training work that a call of an averaging run reports.
+#[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
+pub struct CallWork {
+    /// The examples of this worker.
+    pub examples: u32,
+    /// Their mean loss, or NaN.
+    pub loss: f32,
+    /// Whether the call completes an optimizer step.
+    pub is_step: bool,
+}
+
+/// One worker's part of one chunk of a call. The payload holds the segments and then the opaque bytes.
+#[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
+pub struct Chunk {
+    pub call: Call,
+    pub index: u32,
+    /// The worker has this shard's answers to all chunks before this index, so the shard may free them.
+    pub answered_below: u32,
+    /// The weight in the mean. With 0 the chunk carries no elements.
+    pub weight: f64,
+    /// False if an element of the whole call is not finite. Then the chunk carries no elements.
+    pub is_finite: bool,
+    pub segments: Vec<Segment>,
+    pub opaque: Opaque,
+    /// Only in chunk 0.
+    pub work: Option<CallWork>,
+    /// The step that the worker is at, for profiles.
+    pub step: Step,
+}
+
+/// A worker's opaque bytes in a chunk: a note, or a part of what it contributes to a gather.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Opaque {
+    /// The bytes in this chunk.
+    pub bytes: u32,
+    /// The bytes in all chunks of the call.
+    pub total: u64,
+}
+
+impl Chunk {
+    /// Whether the payload holds the elements of the segments.
+    pub fn has_elements(&self) -> bool {
+        self.weight > 0.0 && self.is_finite
+    }
+
+    /// The number of elements in all segments.
+    pub fn elements(&self) -> u64 {
+        self.segments.iter().map(|segment| u64::from(segment.elements)).sum()
+    }
+
+    /// The length of the payload.
+    pub fn payload_bytes(&self) -> u64 {
+        let encoded: u64 = self.segments.iter().map(|segment| u64::from(segment.bytes)).sum();
+        encoded + u64::from(self.opaque.bytes)
+    }
+
+    /// Checks a chunk from this worker against the limits, before its payload is read.
+    ///
+    /// # Errors
+    /// Describes the first problem.
+    pub fn check(&self, worker: WorkerId, of_plan: Codecs) -> Result<(), String> {
+        let Call { group: Group { members, .. }, tag, operation, .. } = &self.call;
+        let codec = operation.codecs(of_plan).push;
+        let is_sized = |segment: &Segment| match (self.has_elements(), u64::from(segment.elements)) {
+            (false, _) => segment.bytes == 0,
+            (true, elements) => match codec.fixed_bytes(elements) {
+                Some(bytes) => u64::from(segment.bytes) == bytes,
+                None => u64::from(segment.bytes) <= codec.bytes_max(elements),
+            },
+        };
+        let problem = if !members.is_sorted_by(|a, b| a < b) || members.len() > WORKERS_MAX as usize {
+            "the members of a group must be distinct and in ascending order".to_owned()
+        } else if members.binary_search(&worker).is_err() {
+            format!("{worker} is not a member of the group that it calls")
+        } else if tag.len() > TAG_BYTES_MAX {
+            format!("the tag has {} bytes, over the limit of {TAG_BYTES_MAX}", tag.len())
+        } else if self.weight != 0.0 && !WEIGHT_RANGE.contains(&self.weight) {
+            format!("the weight is {}, but it must be 0 or from 1e-30 to 1e30", self.weight)
+        } else if self.segments.len() > SEGMENTS_MAX
+            || self.elements() > CHUNK_ELEMENTS_MAX.into()
+            || self.opaque.bytes > CHUNK_BYTES_MAX
+        {
+            "the chunk is too large".to_owned()
+        } else if !self.segments.iter().all(|segment| segment.elements > 0 && is_sized(segment)) {
+            format!("a segment has the wrong length for {codec}")
+        } else {
+            return Ok(());
+        };
+        Err(problem)
+    }
+}
+
+/// What the servers ask of the workers of an averaging run. All members get the same signals from one call.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Signals {
+    /// An evaluation point has been passed since the last publication.
+    pub evaluate: bool,
+    /// A checkpoint is waiting for a publication with state.
+    pub checkpoint: bool,
+    /// Training is to stop.
+    pub stop: bool,
+}
+
+impl Signals {
+    /// The signals as a mask of 1, 2 and 4, in the order of the fields.
+    pub fn bits(self) -> u8 {
+        u8::from(self.evaluate) | u8::from(self.checkpoint) << 1 | u8::from(self.stop) << 2
+    }
+}
+
+/// The result of one chunk. The payload holds the mean, segment by segment, and then the members' opaque bytes.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct ChunkResult {
+    pub call: CallId,
+    pub index: u32,
+    /// False if a contribution was flagged as not finite. Then the payload holds no mean.
+    pub is_finite: bool,
+    pub mean_bytes: u32,
+    /// The members that took part, in order. A member that is no receiver gets 0 bytes of each.
+    pub opaque: Vec<(WorkerId, Opaque)>,
+    /// Only in chunk 0.
+    pub signals: Signals,
+    /// The steps that an averaging run has counted, including this call. Only in chunk 0 of the world group.
+    pub steps: Option<Step>,
+    /// Microseconds for which the shard held this worker's chunk.
+    pub held_us: u64,
+}
+
+impl ChunkResult {
+    /// The length of the payload.
+    pub fn payload_bytes(&self) -> u64 {
+        let opaque: u64 = self.opaque.iter().map(|(_, opaque)| u64::from(opaque.bytes)).sum();
+        u64::from(self.mean_bytes) + opaque
+    }
+}

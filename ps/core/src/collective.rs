@@ -1,0 +1,322 @@
+//! Collects the chunks of one group's collective calls on one shard, and decides when each is complete.
+//!
+//! A chunk is complete when every member has sent it or has finished training. Its result is retained until each
+//! member has acknowledged it, so a retry gets the same result and counts once. A mismatch is also found only when
+//! every member has arrived: all members then fail the same call, and their sequence numbers stay aligned.
+
+mod combine;
+mod mismatch;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use windlass_common::blob::Blob;
+use windlass_common::ids::{Step, WorkerId};
+use windlass_common::plan::Codecs;
+use windlass_common::wire::{
+    CallId, CallWork, Chunk, ChunkResult, OnFinished, Opaque, Reject, Signals, WINDOW_MAX, Wait,
+};
+
+pub(crate) use combine::decode;
+
+use crate::shard::{Effect, Reply};
+use crate::{SessionId, Time};
+
+/// Most streams on which one contribution waits for its result. Retries come on new streams.
+const SESSIONS_MAX: usize = 8;
+
+/// Whether a member can still take part in calls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Presence {
+    Present,
+    /// It has finished the current training.
+    Finished,
+    /// It has left the run, or is idle and has moved on.
+    Gone,
+}
+
+/// One member's part of a chunk.
+#[derive(Debug)]
+pub(crate) struct Contribution {
+    pub(crate) chunk: Chunk,
+    /// The decoded elements, possibly followed by other data. Empty if the chunk has none.
+    pub(crate) elements: Arc<Vec<f32>>,
+    pub(crate) opaque: Blob,
+    pub(crate) sessions: Vec<SessionId>,
+    pub(crate) arrived: Time,
+}
+
+/// A chunk that all members have sent, and that is yet to be answered.
+#[derive(Debug)]
+pub(crate) struct Complete(BTreeMap<WorkerId, Contribution>);
+
+impl Complete {
+    /// The work that each member reports, with the call's sequence number.
+    pub(crate) fn work(&self) -> impl Iterator<Item = (WorkerId, u64, CallWork)> {
+        let work = |(&worker, own): (&WorkerId, &Contribution)| {
+            Some((worker, own.chunk.call.id.sequence, own.chunk.work?))
+        };
+        self.0.iter().filter_map(work)
+    }
+}
+
+/// A position in a member's stream of chunks: the call's sequence number and the chunk's index.
+type Position = (u64, u32);
+
+/// The result of a chunk, for all members.
+#[derive(Debug)]
+struct Outcome {
+    result: ChunkResult,
+    mean: Blob,
+    opaque: Vec<Blob>,
+}
+
+/// The calls of one group in one stage.
+#[derive(Debug, Default)]
+pub(crate) struct GroupCalls {
+    /// Each member has the results of all its chunks before this position.
+    acknowledged: BTreeMap<WorkerId, Position>,
+    /// The chunks that wait for members, by index.
+    open: BTreeMap<u32, BTreeMap<WorkerId, Contribution>>,
+    /// The results that each member has not acknowledged.
+    retained: BTreeMap<WorkerId, BTreeMap<Position, Result<Arc<Outcome>, Reject>>>,
+    /// A member that has rejoined since it first took part. No further call can succeed.
+    out_of_step: Option<WorkerId>,
+}
+
+impl GroupCalls {
+    /// Accepts a contribution. A retry of a chunk that is already complete is answered at once.
+    ///
+    /// # Errors
+    /// If the worker has more chunks in flight than its window allows.
+    pub(crate) fn add(
+        &mut self,
+        worker: WorkerId,
+        contribution: Contribution,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Reject> {
+        let Chunk { call, index, answered_below, .. } = &contribution.chunk;
+        let position = (call.id.sequence, *index);
+        if position < self.acknowledge(worker, (call.id.sequence, *answered_below)) {
+            return Ok(());
+        }
+        let retained = self.retained.entry(worker).or_default();
+        if let Some(outcome) = retained.get(&position) {
+            reply(worker, &contribution, outcome, 0, out);
+            return Ok(());
+        }
+        if let Some(first) = self.open.get_mut(index).and_then(|open| open.get_mut(&worker)) {
+            first.sessions.retain(|session| !contribution.sessions.contains(session));
+            first.sessions.extend(contribution.sessions);
+            first.sessions.drain(..first.sessions.len().saturating_sub(SESSIONS_MAX));
+            return Ok(());
+        }
+        let held = self.open.values().filter(|open| open.contains_key(&worker)).count();
+        if held + retained.len() >= WINDOW_MAX {
+            let reason = format!("{worker} has more than {WINDOW_MAX} chunks of a call in flight");
+            return Err(Reject::InvalidCall { reason });
+        }
+        self.open.entry(*index).or_default().insert(worker, contribution);
+        Ok(())
+    }
+
+    /// Frees what a member no longer needs. Returns the furthest position that it has acknowledged.
+    fn acknowledge(&mut self, worker: WorkerId, position: Position) -> Position {
+        let furthest = self.acknowledged.entry(worker).or_default();
+        *furthest = position.max(*furthest);
+        let furthest = *furthest;
+        self.retained.entry(worker).or_default().retain(|retained, _| *retained >= furthest);
+        // A call that has failed on another shard leaves chunks behind here.
+        self.drop_open(|of, own| of == worker && own.chunk.call.id.sequence < furthest.0);
+        furthest
+    }
+
+    fn drop_open(&mut self, is_dropped: impl Fn(WorkerId, &Contribution) -> bool) {
+        self.open.values_mut().for_each(|open| open.retain(|&worker, own| !is_dropped(worker, own)));
+        self.open.retain(|_, open| !open.is_empty());
+    }
+
+    /// The indices of the chunks that wait for members.
+    pub(crate) fn open_indices(&self) -> Vec<u32> {
+        self.open.keys().copied().collect()
+    }
+
+    /// Removes and returns a chunk if it is complete. A chunk that can never succeed is failed for its senders.
+    pub(crate) fn take_if_complete(
+        &mut self,
+        index: u32,
+        presence: impl Fn(WorkerId) -> Presence,
+        out: &mut Vec<Effect>,
+    ) -> Option<Complete> {
+        // A worker that has finished has completed all its calls, so what remains of it is left over from a failed one.
+        self.drop_open(|worker, _| presence(worker) == Presence::Finished);
+        let verdict = self.verdict(index, self.open.get(&index)?, presence)?;
+        let contributions = self.open.remove(&index)?;
+        match verdict {
+            Ok(()) => Some(Complete(contributions)),
+            Err(reason) => {
+                self.deliver(Time(0), &contributions, &Err(reason), out);
+                None
+            }
+        }
+    }
+
+    /// Whether a chunk succeeds or fails; `None` while it waits.
+    fn verdict(
+        &self,
+        index: u32,
+        open: &BTreeMap<WorkerId, Contribution>,
+        presence: impl Fn(WorkerId) -> Presence,
+    ) -> Option<Result<(), Reject>> {
+        let call = &open.values().next()?.chunk.call;
+        let is_absent = |&worker: &WorkerId| match presence(worker) {
+            Presence::Present => false,
+            Presence::Finished => call.group.on_finished == OnFinished::Fail,
+            Presence::Gone => !open.contains_key(&worker),
+        };
+        if let Some(worker) = call.group.members.iter().copied().find(is_absent) {
+            return Some(Err(Reject::Absent { worker, waiting: format!("and are {}", call.tag) }));
+        }
+        if let Some(worker) = self.out_of_step {
+            return Some(Err(Reject::OutOfStep { worker, tag: call.tag.clone() }));
+        }
+        if missing(open, &presence).next().is_some() {
+            return None;
+        }
+        // Only chunk 0 fails calls that differ. A member that heard of it from another shard first would move on, and
+        // withdraw its chunk 0. Later chunks may also be left over from a failed call, until their senders replace them.
+        if index > 0 && open.values().any(|own| own.chunk.call != *call) {
+            return None;
+        }
+        let (&behind, earliest) = open.iter().min_by_key(|(_, own)| own.chunk.call.id)?;
+        if open.values().any(|own| own.chunk.call.id != earliest.chunk.call.id) {
+            return Some(Err(Reject::OutOfStep { worker: behind, tag: call.tag.clone() }));
+        }
+        Some(mismatch::find(open).map_or(Ok(()), Err))
+    }
+
+    /// Computes the result of a complete chunk, and sends it to its members.
+    pub(crate) fn answer(
+        &mut self,
+        now: Time,
+        Complete(contributions): Complete,
+        codecs: Codecs,
+        (signals, steps): (Signals, Option<Step>),
+        out: &mut Vec<Effect>,
+    ) {
+        let Some(first) = contributions.values().next() else { return };
+        let mean = combine::mean(&contributions, first.chunk.call.operation.codecs(codecs).pull);
+        let result = ChunkResult {
+            call: first.chunk.call.id,
+            index: first.chunk.index,
+            is_finite: mean.is_some(),
+            mean_bytes: mean.as_ref().map_or(0, |mean| mean.len() as u32),
+            opaque: contributions.iter().map(|(&worker, own)| (worker, own.chunk.opaque)).collect(),
+            signals,
+            steps,
+            held_us: 0,
+        };
+        let opaque = contributions.values().map(|own| &own.opaque).filter(|opaque| !opaque.is_empty());
+        let outcome = Outcome { result, mean: mean.unwrap_or_default(), opaque: opaque.cloned().collect() };
+        self.deliver(now, &contributions, &Ok(Arc::new(outcome)), out);
+    }
+
+    fn deliver(
+        &mut self,
+        now: Time,
+        contributions: &BTreeMap<WorkerId, Contribution>,
+        outcome: &Result<Arc<Outcome>, Reject>,
+        out: &mut Vec<Effect>,
+    ) {
+        for (&worker, own) in contributions {
+            let position = (own.chunk.call.id.sequence, own.chunk.index);
+            self.retained.entry(worker).or_default().insert(position, outcome.clone());
+            reply(worker, own, outcome, now.0.saturating_sub(own.arrived.0), out);
+        }
+    }
+
+    /// Forgets the earlier incarnation of a worker. If that took part and `is_needed` is set, no further call of this
+    /// group can succeed: the worker may count its calls from 0 again.
+    pub(crate) fn rejoined(&mut self, worker: WorkerId, is_needed: bool) {
+        if self.acknowledged.remove(&worker).is_some() && is_needed {
+            self.out_of_step.get_or_insert(worker);
+        }
+        self.retained.remove(&worker);
+        self.drop_open(|of, _| of == worker);
+    }
+
+    /// Notes that a stream has ended. Its contributions still count.
+    pub(crate) fn closed(&mut self, session: SessionId) {
+        for own in self.open.values_mut().flat_map(BTreeMap::values_mut) {
+            own.sessions.retain(|known| *known != session);
+        }
+    }
+
+    /// The streams on which chunks wait for their results.
+    pub(crate) fn sessions(&self) -> impl Iterator<Item = SessionId> {
+        self.open.values().flat_map(BTreeMap::values).flat_map(|own| own.sessions.iter().copied())
+    }
+
+    /// The members that wait for others, each with its first open chunk and what that waits for.
+    pub(crate) fn waiting(
+        &self,
+        presence: impl Fn(WorkerId) -> Presence,
+    ) -> BTreeMap<WorkerId, (&Contribution, Wait)> {
+        let mut waiting = BTreeMap::new();
+        for open in self.open.values() {
+            let missing: Vec<WorkerId> = missing(open, &presence).collect();
+            // A worker closes its streams when a call fails, and then no longer waits for its other chunks.
+            for (&worker, own) in open.iter().filter(|(_, own)| !own.sessions.is_empty()) {
+                let wait = || Wait::Call { tag: own.chunk.call.tag.clone(), missing: missing.clone() };
+                waiting.entry(worker).or_insert_with(|| (own, wait()));
+            }
+        }
+        waiting
+    }
+
+    /// The bytes of contributions and results that are held.
+    pub(crate) fn bytes(&self) -> u64 {
+        let open = self.open.values().flat_map(BTreeMap::values);
+        let open: usize = open.map(|own| 4 * own.elements.len() + own.opaque.len()).sum();
+        let outcomes = self.retained.values().flatten();
+        let outcomes = outcomes.filter_map(|(position, outcome)| Some((position, outcome.as_ref().ok()?)));
+        let outcomes: BTreeMap<_, _> = outcomes.collect();
+        open as u64 + outcomes.values().map(|outcome| outcome.result.payload_bytes()).sum::<u64>()
+    }
+}
+
+/// The members that a chunk waits for.
+fn missing<'a>(
+    open: &'a BTreeMap<WorkerId, Contribution>,
+    presence: &'a impl Fn(WorkerId) -> Presence,
+) -> impl Iterator<Item = WorkerId> + 'a {
+    let members = open.values().next().into_iter().flat_map(|first| &first.chunk.call.group.members);
+    members
+        .copied()
+        .filter(move |worker| !open.contains_key(worker) && presence(*worker) == Presence::Present)
+}
+
+/// Sends an outcome to every stream on which a contribution has arrived.
+fn reply(
+    worker: WorkerId,
+    own: &Contribution,
+    outcome: &Result<Arc<Outcome>, Reject>,
+    held_us: u64,
+    out: &mut Vec<Effect>,
+) {
+    let call: CallId = own.chunk.call.id;
+    let reply = || match outcome {
+        Err(reason) => Reply::CallFailed { call, reason: reason.clone() },
+        Ok(outcome) => {
+            let mut result = Box::new(ChunkResult { held_us, ..outcome.result.clone() });
+            let mut payload = vec![outcome.mean.clone()];
+            if own.chunk.call.operation.delivers_to(worker) {
+                payload.extend(outcome.opaque.iter().cloned());
+            } else {
+                result.opaque.iter_mut().for_each(|(_, opaque)| *opaque = Opaque { bytes: 0, ..*opaque });
+            }
+            Reply::ChunkResult { result, payload }
+        }
+    };
+    out.extend(own.sessions.iter().map(|&session| Effect::Reply { session, reply: reply() }));
+}

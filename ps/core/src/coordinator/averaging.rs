@@ -1,0 +1,114 @@
+//! Decides when an averaging run takes a checkpoint, and when it rolls back.
+//!
+//! The workers hold the optimizer's state, so a checkpoint needs a publication with state from one of them, and a
+//! lost worker cannot be replaced without taking all of them back to such a checkpoint.
+
+use std::collections::BTreeMap;
+
+use windlass_common::ids::{ShardId, Step, WorkerId};
+use windlass_common::plan::Plan;
+use windlass_common::wire::{Order, Phase, WorkCounts, WorkerState};
+
+use super::{Coordinator, Effect, RunState};
+use crate::Time;
+
+/// A rollback waits at most this many seconds for the checkpoint that is being written.
+pub const ROLLBACK_WITHIN_S: u64 = 5;
+
+/// The state of the coordinator in an averaging run.
+#[derive(Debug)]
+pub(super) struct Averaging {
+    /// The work in the last restart point that has been ordered, and the flush that follows that order.
+    restart_point: (WorkCounts, u64),
+    /// Whether shard 0 has been asked for a restart point, and has not reported one yet.
+    is_requested: bool,
+    /// Whether a restart point waits to become a checkpoint.
+    is_ready: bool,
+    /// Why the run is about to roll back, and since when.
+    rollback: Option<(String, Time)>,
+}
+
+impl Averaging {
+    /// The state of a run that starts from this state; `None` unless it is an averaging run.
+    pub(super) fn new(plan: &Plan, state: &RunState) -> Option<Self> {
+        let counts = WorkCounts { steps: Step(state.steps), examples: state.examples, records: 0 };
+        let new = Self { restart_point: (counts, 0), is_requested: false, is_ready: false, rollback: None };
+        plan.is_averaging().then_some(new)
+    }
+
+    /// What a checkpoint remembers of the run: the work until its restart point.
+    pub(super) fn at_restart_point(&self, state: RunState) -> RunState {
+        let (WorkCounts { steps, examples, .. }, _) = self.restart_point;
+        RunState { steps: steps.0, examples, ..state }
+    }
+}
+
+impl Coordinator {
+    pub(super) fn note_restart_point(&mut self, counts: WorkCounts, flush: u64) {
+        if let Some(averaging) = &mut self.averaging {
+            averaging.restart_point = (counts, flush);
+        }
+    }
+
+    pub(super) fn restart_point_reported(&mut self, is_wanted: bool) {
+        if let Some(averaging) = self.averaging.as_mut().filter(|_| is_wanted) {
+            (averaging.is_requested, averaging.is_ready) = (false, true);
+            self.checkpoints.asked = false;
+        }
+    }
+
+    /// Whether a restart point waits to become a checkpoint.
+    pub(super) fn has_unsaved_restart_point(&self) -> bool {
+        self.averaging.as_ref().is_some_and(|averaging| averaging.is_ready)
+    }
+
+    /// Saves a restart point that is waiting, or else asks for one if a checkpoint is due. None is being written.
+    pub(super) fn checkpoint_restart_point(&mut self, now: Time, out: &mut Vec<Effect>) {
+        let Some(averaging) = &mut self.averaging else { return };
+        // Until the flush is done, the event log may lack records that the restart point holds.
+        if averaging.is_ready && self.flushes.is_done(averaging.restart_point.1) {
+            averaging.is_ready = false;
+            let is_asked_again = self.checkpoints.asked;
+            self.open_checkpoint(now);
+            self.checkpoints.asked = is_asked_again;
+            self.cut(BTreeMap::new(), out);
+        } else if !averaging.is_ready && !averaging.is_requested && self.checkpoints.is_due(now, 0) {
+            // Shard 0 counts the steps between checkpoints itself, so that the signal comes with a definite call.
+            averaging.is_requested = true;
+            out.push(Effect::Order { shard: ShardId(0), order: Order::WantCheckpoint });
+        }
+    }
+
+    /// Whether the run cannot continue without this worker's process.
+    pub(super) fn is_irreplaceable(&self, id: WorkerId) -> bool {
+        let is_needed = self.workers.get(&id).is_some_and(|worker| worker.state != WorkerState::Left);
+        self.averaging.is_some() && self.phase == Phase::Training && is_needed && !self.may_exit(id)
+    }
+
+    /// Rolls the run back, as soon as the checkpoint that is being written is complete.
+    pub(super) fn roll_back_soon(&mut self, now: Time, why: String) {
+        if let Some(averaging) = &mut self.averaging {
+            averaging.rollback.get_or_insert((why, now));
+        }
+    }
+
+    pub(super) fn is_rolling_back(&self) -> bool {
+        self.averaging.as_ref().is_some_and(|averaging| averaging.rollback.is_some())
+    }
+
+    pub(super) fn roll_back_if_due(&mut self, now: Time, out: &mut Vec<Effect>) {
+        let Some(Averaging { rollback: Some((why, since)), restart_point, is_ready, .. }) = &self.averaging
+        else {
+            return;
+        };
+        let is_saving = *is_ready || self.checkpoints.is_running() || !self.flushes.is_done(restart_point.1);
+        if self.checkpoints.is_last() {
+            // The run is shutting down. Shard 0 gets a second to report that its restart point is still current.
+            if !is_saving && now >= since.plus_seconds(1) {
+                self.end_without_checkpoint(&why.clone(), out);
+            }
+        } else if !is_saving || now >= since.plus_seconds(ROLLBACK_WITHIN_S) {
+            self.server_gone(why.clone(), out);
+        }
+    }
+}

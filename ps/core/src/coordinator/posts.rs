@@ -1,0 +1,52 @@
+//! Stores the latest value that each worker has posted under each key.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use windlass_common::ids::WorkerId;
+use windlass_common::wire::{
+    Answer, POST_KEY_BYTES_MAX, POST_KEYS_MAX, POST_VALUE_BYTES_MAX, POSTS_BYTES_MAX, Reject,
+};
+
+use super::Coordinator;
+use super::members::Worker;
+
+/// Each worker's keys and values, the most recently posted last.
+#[derive(Debug, Default)]
+pub(super) struct Posts(BTreeMap<WorkerId, VecDeque<(String, Vec<u8>)>>);
+
+impl Posts {
+    fn insert(&mut self, worker: WorkerId, key: String, value: Vec<u8>) {
+        let posts = self.0.entry(worker).or_default();
+        posts.retain(|(known, _)| *known != key);
+        if posts.len() == POST_KEYS_MAX {
+            posts.pop_front();
+        }
+        posts.push_back((key, value));
+    }
+
+    fn find(&self, worker: WorkerId, key: &str) -> Option<&[u8]> {
+        self.0.get(&worker)?.iter().rfind(|(known, _)| known == key).map(|(_, value)| value.as_slice())
+    }
+}
+
+impl Coordinator {
+    /// Stores a value, and returns those of all workers. A worker without one has an empty value if it may still post.
+    pub(super) fn post(&mut self, id: WorkerId, key: &str, value: Vec<u8>) -> Result<Answer, Reject> {
+        let too_long = |what: &str, found: usize, most: usize| {
+            let reason = format!("{what} {found} bytes, over the limit of {most}");
+            if found > most { Err(Reject::InvalidCall { reason }) } else { Ok(()) }
+        };
+        too_long("the key of a post has", key.len(), POST_KEY_BYTES_MAX)?;
+        too_long("the value of a post has", value.len(), POST_VALUE_BYTES_MAX)?;
+        self.posts.insert(id, key.to_owned(), value);
+        let latest = |(&id, worker): (&WorkerId, &Worker)| {
+            let is_blocked = worker.has_finished() && !self.stages.stage.is_idle();
+            let may_post = worker.is_active() && !worker.is_done && !is_blocked;
+            self.posts.find(id, key).or(may_post.then_some(&[][..]))
+        };
+        let values = Vec::from_iter(self.workers.iter().map(latest));
+        let total = values.iter().flatten().map(|value| value.len()).sum();
+        too_long("the posts of all workers have", total, POSTS_BYTES_MAX)?;
+        Ok(Answer::Posts(values.into_iter().map(|value| value.map(<[u8]>::to_vec)).collect()))
+    }
+}

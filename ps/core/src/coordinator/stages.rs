@@ -1,0 +1,286 @@
+//! Decides when the workers have passed the barrier at the end of a training, or before the next one.
+//!
+//! A worker that has finished a training is no longer waited for by steps, rounds and collective calls. Its last push
+//! may be complete on the shards before the coordinator has heard of it, so a flush comes before any decision that
+//! depends on its pushes. When all workers have finished, the run is idle until all of them begin the next training,
+//! or leave.
+
+use windlass_common::ids::{ShardId, Stage, WorkerId};
+use windlass_common::plan::{Every, Plan};
+use windlass_common::wire::{
+    Answer, Body, Order, Phase, Question, Reject, ShardReport, StageInfo, Wait, WorkerState,
+};
+
+use super::members::Worker;
+use super::publishing::Publishing;
+use super::{Coordinator, Effect};
+use crate::shard::BLOCKED_MAX;
+use crate::{SessionId, Time};
+
+/// The stage of a run.
+#[derive(Debug)]
+pub(super) struct Stages {
+    pub(super) stage: Stage,
+    world: Vec<WorkerId>,
+    /// The flush that follows the order to enter the stage. Workers pass the barrier when it is done.
+    entered: u64,
+    /// Whether an observer has asked the workers to stop training.
+    is_stopping: bool,
+}
+
+impl Stages {
+    pub(super) fn new(plan: &Plan, stage: Stage) -> Self {
+        Self { stage, world: plan.cluster.worker_ids().collect(), entered: 0, is_stopping: false }
+    }
+
+    pub(super) fn info(&self) -> StageInfo {
+        StageInfo { stage: self.stage, world: self.world.clone(), is_stopping: self.is_stopping }
+    }
+}
+
+impl Coordinator {
+    pub(super) fn asked(
+        &mut self,
+        session: SessionId,
+        request: u64,
+        question: Question,
+        out: &mut Vec<Effect>,
+    ) {
+        let Some(id) = self.worker_at(session) else { return };
+        let Some(worker) = self.workers.get_mut(&id).filter(|worker| worker.pending.is_none()) else {
+            return;
+        };
+        match question {
+            Question::Post { key, value } => {
+                let answer = self.post(id, &key, value);
+                self.answer(id, request, answer, out);
+            }
+            Question::Publish { upload, has_state, counts } => {
+                worker.publishing = Some(Publishing { request, upload, has_state, counts, flush: None });
+            }
+            Question::Barrier { stage, .. } if stage > self.stages.stage => {
+                let current = self.stages.stage.training();
+                let reason = format!("{id} has skipped ahead of the run, which is at training {current}");
+                self.answer(id, request, Err(Reject::InvalidCall { reason }), out);
+            }
+            Question::Barrier { stage, report } => {
+                (worker.barrier, worker.reached) = (Some((request, stage)), worker.reached.max(stage.next()));
+                if report.active_us > 0 {
+                    worker.report = report;
+                }
+                if stage == self.stages.stage {
+                    self.finish_stage(id, out);
+                }
+            }
+        }
+    }
+
+    pub(super) fn answer(
+        &self,
+        id: WorkerId,
+        number: u64,
+        answer: Result<Answer, Reject>,
+        out: &mut Vec<Effect>,
+    ) {
+        if let Some(session) = self.workers.get(&id).and_then(|worker| worker.session) {
+            out.push(Effect::Send { session, body: Body::Answer { number, answer } });
+        }
+    }
+
+    /// Stops waiting for a worker in this stage.
+    pub(super) fn finish_stage(&mut self, id: WorkerId, out: &mut Vec<Effect>) {
+        if self.workers.get(&id).is_none_or(Worker::has_finished) {
+            return;
+        }
+        self.closing.done(id);
+        self.to_all_shards(&Order::Finished { worker: id }, out);
+        let flush = self.flush(out);
+        self.workers.entry(id).and_modify(|worker| worker.finished = Some(flush));
+    }
+
+    /// Whether the coordinator has heard of every push of the workers that have finished.
+    pub(super) fn are_finishes_flushed(&self) -> bool {
+        self.workers.values().filter_map(|worker| worker.finished).all(|flush| self.flushes.is_done(flush))
+    }
+
+    /// Whether a worker is between two trainings, or after the last.
+    pub(super) fn is_idle(&self, worker: &Worker) -> bool {
+        self.stages.stage.is_idle() && worker.reached >= self.stages.stage
+    }
+
+    /// Whether a worker's process may end without a word, and then counts as having left after finishing.
+    pub(super) fn may_exit(&self, id: WorkerId) -> bool {
+        let is_done = |worker: &Worker| self.is_idle(worker) || (worker.is_done && self.averaging.is_some());
+        self.phase == Phase::Training && self.workers.get(&id).is_some_and(is_done)
+    }
+
+    /// Does what barriers, publications and rollbacks were waiting for, if it has become possible.
+    pub(super) fn advance(&mut self, now: Time, out: &mut Vec<Effect>) {
+        if self.phase != Phase::Training {
+            return;
+        }
+        self.advance_publications(out);
+        if self.workers.values().any(Worker::has_finished) {
+            self.retire_from_round(now, out);
+            self.close_if_due(now, out);
+            self.conclude_if_all_done(out);
+            self.enter_next_stage_if_due(now, out);
+        }
+        self.release_barriers(out);
+        if self.averaging.is_some() {
+            self.checkpoint_if_due(now, out);
+            self.roll_back_if_due(now, out);
+        }
+    }
+
+    /// The workers whose clients no round may ask, in order of rank.
+    pub(super) fn retired(&self) -> Vec<WorkerId> {
+        let is_retired = |id: WorkerId, worker: &Worker| {
+            let has_finished = worker.finished.is_some_and(|flush| self.flushes.is_done(flush));
+            // In an open-ended run no other worker takes over the client of one that is away.
+            let is_away =
+                self.plan.is_open() && (self.is_given_up(id) || (self.is_elastic() && !worker.member));
+            has_finished || is_away
+        };
+        self.workers.iter().filter(|(id, worker)| is_retired(**id, worker)).map(|(&id, _)| id).collect()
+    }
+
+    fn is_given_up(&self, id: WorkerId) -> bool {
+        self.rounds.as_ref().is_some_and(|rounds| rounds.has_given_up(id))
+    }
+
+    /// Takes the workers that no longer train out of the open round. A round that loses all its clients is drawn
+    /// again, and does not count.
+    pub(super) fn retire_from_round(&mut self, now: Time, out: &mut Vec<Effect>) {
+        let retired = self.retired();
+        let Some((step, tasks)) = self.rounds.as_mut().and_then(|rounds| rounds.retire(&retired)) else {
+            return;
+        };
+        let is_empty = tasks.is_empty();
+        out.push(Effect::Dealt { step, tasks: tasks.clone() });
+        self.to_all_shards(&Order::Open { step, tasks }, out);
+        if is_empty {
+            self.open_round(now, out);
+        }
+    }
+
+    /// The workers that the barrier at the end of this stage still waits for.
+    fn barrier_awaits(&self) -> impl Iterator<Item = WorkerId> {
+        let is_awaited = |id: WorkerId, worker: &Worker| {
+            let is_away = match self.is_elastic() {
+                true => !worker.member,
+                false => self.is_given_up(id) || (self.has_all() && !worker.is_active()),
+            };
+            let has_arrived = worker.reached > self.stages.stage && worker.is_active();
+            !is_away && !has_arrived && !worker.has_left()
+        };
+        self.workers.iter().filter(move |(id, worker)| is_awaited(**id, worker)).map(|(&id, _)| id)
+    }
+
+    fn barrier_waiters(&self) -> impl Iterator<Item = (WorkerId, u64)> {
+        let waiter = |(&id, worker): (&WorkerId, &Worker)| match worker.barrier {
+            Some((request, stage)) if stage == self.stages.stage && worker.is_active() => Some((id, request)),
+            _ => None,
+        };
+        self.workers.iter().filter_map(waiter)
+    }
+
+    fn enter_next_stage_if_due(&mut self, now: Time, out: &mut Vec<Effect>) {
+        let waiters = Vec::from_iter(self.barrier_waiters());
+        let left = self.workers.iter().find(|(_, worker)| worker.has_left()).map(|(&id, _)| id);
+        if let Some(worker) = left.filter(|_| self.stages.stage.is_idle() && !self.is_elastic()) {
+            for (id, request) in waiters {
+                let reason = Reject::Absent { worker, waiting: "to begin the next training".into() };
+                self.answer(id, request, Err(reason), out);
+                self.workers.entry(id).and_modify(|waiter| waiter.barrier = None);
+            }
+            return;
+        }
+        let is_settled = self.workers.values().all(|worker| worker.pending.is_none());
+        let is_quiet = is_settled && self.are_finishes_flushed() && !self.is_cutting();
+        if !waiters.is_empty() && is_quiet && self.barrier_awaits().next().is_none() {
+            self.enter_next_stage(now, out);
+        }
+    }
+
+    fn enter_next_stage(&mut self, now: Time, out: &mut Vec<Effect>) {
+        self.apply_trailing_pushes(now, out);
+        if self.is_elastic() || self.plan.goes_on_without_workers() {
+            self.stages.world = self.barrier_waiters().map(|(id, _)| id).collect();
+        }
+        let stage = self.stages.stage.next();
+        self.stages.stage = stage;
+        self.to_all_shards(&Order::Enter { stage }, out);
+        for worker in self.workers.values_mut() {
+            (worker.finished, worker.stepped) = (None, now);
+            // The next training continues without a worker that has left, so its leaving does not end the run.
+            worker.report.finished &= stage.is_idle();
+        }
+        self.closing.restart(&self.ready());
+        let done = self.workers.iter().filter(|(_, worker)| worker.is_done).map(|(&id, _)| id);
+        Vec::from_iter(done).into_iter().for_each(|id| self.finish_stage(id, out));
+        if let Some(rounds) = &mut self.rounds {
+            rounds.pause();
+        }
+        self.open_round(now, out);
+        self.stages.entered = self.flush(out);
+        if !stage.is_idle() && self.averaging.is_none() && self.plan.checkpoints.every != Every::Never {
+            self.checkpoints.asked = true;
+            self.checkpoint_if_due(now, out);
+        }
+    }
+
+    /// Applies a buffer that will not fill any more.
+    pub(super) fn apply_trailing_pushes(&mut self, now: Time, out: &mut Vec<Effect>) {
+        if let Some(cohort) = self.closing.trailing().filter(|_| !self.has_all()) {
+            self.close(now, cohort, out);
+        }
+    }
+
+    /// Answers the workers that wait for the end of a stage that is over.
+    fn release_barriers(&mut self, out: &mut Vec<Effect>) {
+        if !self.flushes.is_done(self.stages.entered) {
+            return;
+        }
+        for worker in self.workers.values_mut() {
+            let passed = worker.barrier.take_if(|(_, stage)| *stage < self.stages.stage);
+            if let (Some((number, _)), Some(session)) = (passed, worker.session) {
+                let answer = Ok(Answer::Passed(self.stages.info()));
+                out.push(Effect::Send { session, body: Body::Answer { number, answer } });
+            }
+        }
+    }
+
+    /// Adds the workers that wait at a barrier to the report of shard 0, so that the status names whom they wait for.
+    pub(super) fn with_barrier_waits(&self, shard: ShardId, mut report: ShardReport) -> ShardReport {
+        if shard == ShardId(0) {
+            let wait = || Wait::Result { training: self.barrier_awaits().collect() };
+            let waiters = self.barrier_waiters().take(BLOCKED_MAX);
+            report.blocked.extend(waiters.map(|(id, _)| (id, self.workers[&id].step, wait())));
+        }
+        report
+    }
+
+    /// Tells the workers to stop training and to finish normally.
+    pub(super) fn stop_training(&mut self, out: &mut Vec<Effect>) {
+        self.stages.is_stopping = true;
+        if self.averaging.is_some() {
+            out.push(Effect::Order { shard: ShardId(0), order: Order::WantStop });
+        }
+        let welcomed = self.workers.values().filter(|worker| worker.pending.is_none());
+        let sessions = welcomed.filter_map(|worker| worker.session);
+        out.extend(sessions.map(|session| Effect::Send { session, body: Body::Stopping }));
+    }
+}
+
+impl Worker {
+    /// Whether nothing waits for it in the current stage.
+    pub(super) fn has_finished(&self) -> bool {
+        self.finished.is_some()
+    }
+
+    /// Whether it will reach no further barrier.
+    fn has_left(&self) -> bool {
+        self.is_done || self.state == WorkerState::Left
+    }
+}

@@ -1,0 +1,141 @@
+//! Counts the work of an averaging run, and decides which signals its workers get.
+//!
+//! Chunk 0 of every call of the world group reaches shard 0, so that shard counts for the run. The other shards learn
+//! the counts with each publication. Every shard retains the last publication with state, the *restart point*,
+//! because checkpoints hold exactly that.
+
+use windlass_common::ids::{ClientId, Examples, Sequence, ShardId, Stage, Step, Version, WorkerId};
+use windlass_common::plan::{Every, Plan};
+use windlass_common::wire::{CallWork, Outcome, Record, Report, Signals, WorkCounts};
+
+use super::{Effect, Image, Shard};
+use crate::Time;
+use crate::collective::Complete;
+use crate::store::PushedGradient;
+
+/// The state of a shard in an averaging run.
+#[derive(Debug)]
+pub(super) struct Averaging {
+    /// The work so far. Only shard 0 counts between publications.
+    pub(super) counts: WorkCounts,
+    pub(super) restart_point: Image,
+    every: Every,
+    /// The steps at the last restart point that became a checkpoint.
+    checkpointed: Step,
+    is_checkpoint_requested: bool,
+    pub(super) is_stopping: bool,
+}
+
+impl Averaging {
+    /// The state of a run that starts from this image; `None` unless it is an averaging run.
+    pub(super) fn new(plan: &Plan, image: impl FnOnce() -> Image) -> Option<Self> {
+        let restart_point = plan.is_averaging().then(image)?;
+        let state = &restart_point.state;
+        let counts = WorkCounts { steps: state.open, examples: state.examples, records: state.pushes };
+        Some(Self {
+            counts,
+            restart_point,
+            every: plan.checkpoints.every,
+            checkpointed: counts.steps,
+            is_checkpoint_requested: false,
+            is_stopping: false,
+        })
+    }
+
+    fn wants_checkpoint(&self) -> bool {
+        let steps = self.counts.steps.0.saturating_sub(self.checkpointed.0);
+        self.is_checkpoint_requested || matches!(self.every, Every::Steps(every) if steps >= every)
+    }
+
+    /// Reports the restart point, which satisfies the wish for a checkpoint if there is one.
+    fn report_restart_point(&mut self, out: &mut Vec<Effect>) {
+        let is_wanted = self.wants_checkpoint();
+        if is_wanted {
+            (self.checkpointed, self.is_checkpoint_requested) = (self.restart_point.state.open, false);
+        }
+        out.push(Effect::Report(Report::RestartPoint { is_wanted }));
+    }
+
+    /// Asks the workers for a restart point, unless the last one still has all their work.
+    pub(super) fn request_checkpoint(&mut self, out: &mut Vec<Effect>) {
+        self.is_checkpoint_requested = true;
+        if self.counts.records == self.restart_point.state.pushes {
+            self.report_restart_point(out);
+        }
+    }
+}
+
+impl<B: PushedGradient> Shard<B> {
+    /// Counts the work of a call. Returns the signals for its members, and the steps so far.
+    pub(super) fn count_work(
+        &mut self,
+        now: Time,
+        call: &Complete,
+        out: &mut Vec<Effect>,
+    ) -> (Signals, Option<Step>) {
+        let Some(before) = self.averaging.as_ref().map(|averaging| averaging.counts) else {
+            return Default::default();
+        };
+        let is_step = call.work().any(|(.., work)| work.is_step);
+        let mut recorded = Vec::from_iter(call.work().filter(|(.., work)| work.examples > 0));
+        if recorded.is_empty() && is_step {
+            // The coordinator learns of steps from records alone.
+            recorded.extend(call.work().next());
+        }
+        let examples: u64 = recorded.iter().map(|(.., work)| u64::from(work.examples)).sum();
+        let counts = WorkCounts {
+            steps: Step(before.steps.0 + u64::from(is_step)),
+            examples: Examples(before.examples.0 + examples),
+            records: before.records + recorded.len() as u64,
+        };
+        for (number, work) in (before.records + 1..).zip(recorded) {
+            out.push(Effect::Record(self.record_of(now, number, work, (before, counts))));
+        }
+        let Some(averaging) = &mut self.averaging else { return Default::default() };
+        averaging.counts = counts;
+        let signals = Signals {
+            evaluate: self.snapshots.is_due(counts.examples.0),
+            checkpoint: averaging.wants_checkpoint(),
+            stop: averaging.is_stopping || counts.examples.0 >= self.goal.total(),
+        };
+        (signals, Some(counts.steps))
+    }
+
+    /// The record of a worker's work, which reads like that of a push in sync.
+    fn record_of(
+        &self,
+        now: Time,
+        number: u64,
+        (worker, sequence, work): (WorkerId, u64, CallWork),
+        (before, after): (WorkCounts, WorkCounts),
+    ) -> Record {
+        Record {
+            number,
+            at_us: now.0,
+            membership: self.ledger.membership(),
+            worker,
+            incarnation: self.ledger.incarnation(worker).unwrap_or_default(),
+            sequence: Sequence(sequence),
+            step: before.steps,
+            base: Version(before.steps.0),
+            client: ClientId(worker.0),
+            examples: work.examples,
+            work: work.examples.into(),
+            examples_applied: after.examples,
+            loss: work.loss,
+            outcome: Outcome::Applied { version: Version(after.steps.0), staleness: 0 },
+        }
+    }
+
+    /// Makes the publication that has just been assigned the restart point.
+    pub(super) fn set_restart_point(&mut self, out: &mut Vec<Effect>) {
+        let mut image = self.image();
+        // After a restart, scripts pass all their barriers again.
+        image.state.stage = Stage(0);
+        let Some(averaging) = &mut self.averaging else { return };
+        averaging.restart_point = image;
+        if self.shape.shard == ShardId(0) {
+            averaging.report_restart_point(out);
+        }
+    }
+}

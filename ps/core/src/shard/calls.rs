@@ -1,0 +1,124 @@
+//! Passes the chunks of collective calls to their groups, and tells the groups which members are still there.
+
+use std::collections::BTreeSet;
+
+use windlass_common::blob::Blob;
+use windlass_common::ids::{GroupId, Step, WorkerId};
+use windlass_common::wire::{Chunk, Reject, Wait};
+
+use super::{Effect, Reply, ScriptRequest, ScriptRequestKind, Shard};
+use crate::collective::{self, Contribution, GroupCalls, Presence};
+use crate::ledger::Ledger;
+use crate::store::PushedGradient;
+use crate::{SessionId, Time};
+
+/// Most groups that a shard knows in one stage.
+pub const GROUPS_MAX: usize = 4096;
+
+impl<B: PushedGradient> Shard<B> {
+    pub(super) fn script_request(&mut self, now: Time, request: ScriptRequest, out: &mut Vec<Effect>) {
+        let ScriptRequest { session, from, kind } = request;
+        let heard = self.hear(from.run, from.lineage, from.worker, from.incarnation);
+        let handled = heard.and_then(|()| match kind {
+            ScriptRequestKind::Chunk(chunk, payload) => {
+                let call = chunk.call.id;
+                if let Err(reason) = self.chunk(now, session, from.worker, (*chunk, payload), out) {
+                    out.push(Effect::Reply { session, reply: Reply::CallFailed { call, reason } });
+                }
+                Ok(())
+            }
+            ScriptRequestKind::Upload(upload) => self.upload(session, from.worker, upload, out),
+            ScriptRequestKind::Fetch => {
+                self.fetch(session, from.worker, out);
+                Ok(())
+            }
+        });
+        if let Err(reason) = handled {
+            out.push(Effect::Reply { session, reply: Reply::Rejected { sequence: None, reason } });
+        }
+    }
+
+    fn chunk(
+        &mut self,
+        now: Time,
+        session: SessionId,
+        worker: WorkerId,
+        (chunk, payload): (Chunk, Blob),
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Reject> {
+        let invalid = |reason| Reject::InvalidCall { reason };
+        chunk.check(worker, self.shape.codecs).map_err(invalid)?;
+        let (call, group, index) = (&chunk.call, chunk.call.group.id, chunk.index);
+        // Shards hear at different times that a worker has finished, so its chunks would count on only some.
+        if call.id.stage != self.stage || self.ledger.is_done(worker) {
+            return Err(Reject::OutOfStep { worker, tag: call.tag.clone() });
+        }
+        if self.groups.len() >= GROUPS_MAX && !self.groups.contains_key(&group) {
+            return Err(invalid(format!("the limit of {GROUPS_MAX} groups is reached")));
+        }
+        let codec = call.operation.codecs(self.shape.codecs).push;
+        let (elements, opaque) = collective::decode(&chunk, payload, codec)?;
+        let contribution = Contribution { chunk, elements, opaque, sessions: vec![session], arrived: now };
+        self.groups.entry(group).or_default().add(worker, contribution, out)?;
+        self.complete_chunk(now, group, index, out);
+        Ok(())
+    }
+
+    /// Answers every chunk that no longer waits, after the members or their states have changed.
+    pub(super) fn complete_chunks(&mut self, now: Time, out: &mut Vec<Effect>) {
+        let open = |(&group, calls): (&GroupId, &GroupCalls)| (group, calls.open_indices());
+        for (group, indices) in Vec::from_iter(self.groups.iter().map(open)) {
+            indices.into_iter().for_each(|index| self.complete_chunk(now, group, index, out));
+        }
+    }
+
+    fn complete_chunk(&mut self, now: Time, group: GroupId, index: u32, out: &mut Vec<Effect>) {
+        let Some(calls) = self.groups.get_mut(&group).filter(|_| self.started) else { return };
+        let presence = presence(&self.ledger, self.stage.is_idle());
+        let Some(complete) = calls.take_if_complete(index, presence, out) else { return };
+        let progress = match (group, index) {
+            (GroupId::WORLD, 0) => self.count_work(now, &complete, out),
+            _ => Default::default(),
+        };
+        self.groups.entry(group).or_default().answer(now, complete, self.shape.codecs, progress, out);
+    }
+
+    /// Forgets the calls, uploads and fetches of a worker's earlier incarnation.
+    pub(super) fn forget_requests_of(&mut self, worker: WorkerId) {
+        // Before the start no call has completed, and calls do not need a worker that has finished.
+        let is_needed = self.started && !self.ledger.is_done(worker);
+        self.groups.values_mut().for_each(|calls| calls.rejoined(worker, is_needed));
+        self.publications.forget(worker);
+    }
+
+    /// The workers that wait in a call, with their steps and what they wait for.
+    pub(super) fn waiting_calls(&self) -> impl Iterator<Item = (WorkerId, Step, Wait)> {
+        let waiting = |calls| GroupCalls::waiting(calls, presence(&self.ledger, self.stage.is_idle()));
+        let all = self.groups.values().flat_map(waiting);
+        all.map(|(worker, (own, wait))| {
+            (worker, own.chunk.step, if self.started { wait } else { Wait::Start })
+        })
+    }
+
+    /// Shows the workers that wait in a call or a fetch that this shard is alive.
+    pub(super) fn notify_waiting_calls(&self, out: &mut Vec<Effect>) {
+        let mut sessions: BTreeSet<SessionId> = self.publications.fetching().collect();
+        for calls in self.groups.values() {
+            sessions.extend(calls.sessions());
+        }
+        out.extend(sessions.into_iter().map(|session| Effect::Reply { session, reply: Reply::Alive }));
+    }
+
+    /// The bytes that collective calls hold on this shard.
+    pub fn call_bytes(&self) -> u64 {
+        self.groups.values().map(GroupCalls::bytes).sum()
+    }
+}
+
+fn presence(ledger: &Ledger, is_idle: bool) -> impl Fn(WorkerId) -> Presence {
+    move |worker| match (ledger.is_done(worker), ledger.is_member(worker)) {
+        (true, _) if !is_idle => Presence::Finished,
+        (false, true) => Presence::Present,
+        _ => Presence::Gone,
+    }
+}

@@ -1,0 +1,163 @@
+//! Replaces a shard's parameters by those that a worker publishes, and answers fetches.
+//!
+//! A worker first uploads its parameters to every shard. The coordinator then orders all shards to assign them, at
+//! the same place among its other orders. So a publication whose worker dies midway has no effect, and a checkpoint
+//! has it on all shards or on none.
+
+use std::collections::BTreeMap;
+
+use windlass_common::blob::{Blob, even_part};
+use windlass_common::ids::{Version, WorkerId};
+use windlass_common::wire::{PublicationId, Reject, StateSize, WorkCounts};
+
+use super::{Effect, Reply, Shard};
+use crate::store::{Made, PushedGradient, SliceValues};
+use crate::{SessionId, Time};
+
+/// A shard's part of a script's opaque state.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ScriptState {
+    /// The bytes on this shard. The state is split evenly over the shards, in order.
+    pub part: Blob,
+    /// The length of the whole state.
+    pub total: u64,
+}
+
+impl ScriptState {
+    /// Its lengths.
+    pub fn size(&self) -> StateSize {
+        StateSize { part: self.part.len() as u64, total: self.total }
+    }
+}
+
+/// A shard's part of a publication.
+#[derive(Clone, Debug)]
+pub struct Upload {
+    /// The running number of the worker's uploads.
+    pub number: u64,
+    /// The shard's slices, in order.
+    pub slices: Vec<SliceValues>,
+    /// The new state; `None` keeps the stored one.
+    pub state: Option<ScriptState>,
+}
+
+/// What a shard has of publications.
+#[derive(Debug, Default)]
+pub(super) struct Publications {
+    pub(super) last: PublicationId,
+    /// The number of versions that are publications and not optimizer steps.
+    pub(super) assignments: u64,
+    pub(super) state: ScriptState,
+    /// The number of each worker's latest upload, and the upload itself until it is assigned.
+    uploads: BTreeMap<WorkerId, (u64, Option<Upload>)>,
+    /// The fetches that wait for the run to start, at most one per stream.
+    fetches: BTreeMap<SessionId, WorkerId>,
+}
+
+impl Publications {
+    pub(super) fn restored(last: PublicationId, assignments: u64, state: ScriptState) -> Self {
+        Self { last, assignments, state, ..Self::default() }
+    }
+
+    /// Drops the upload and the fetch of a worker's earlier incarnation.
+    pub(super) fn forget(&mut self, worker: WorkerId) {
+        self.uploads.remove(&worker);
+        self.fetches.retain(|_, of| *of != worker);
+    }
+
+    /// Drops the fetch of a stream that has ended.
+    pub(super) fn closed(&mut self, session: SessionId) {
+        self.fetches.remove(&session);
+    }
+
+    pub(super) fn fetching(&self) -> impl Iterator<Item = SessionId> {
+        self.fetches.keys().copied()
+    }
+}
+
+impl<B: PushedGradient> Shard<B> {
+    pub(super) fn upload(
+        &mut self,
+        session: SessionId,
+        worker: WorkerId,
+        upload: Upload,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Reject> {
+        let lengths = upload.slices.iter().map(|slice| slice.len() as u64);
+        let is_even = |state: &ScriptState| {
+            state.part.len() == even_part(state.total, self.shards, self.shape.shard.0).len()
+        };
+        if !lengths.eq(self.shape.parts.iter().map(|part| part.values)) || !upload.state.iter().all(is_even) {
+            let reason = format!("the upload does not have the lengths of {}", self.shape.shard);
+            return Err(Reject::InvalidCall { reason });
+        }
+        // A copy that was delayed on a broken stream must not replace a later upload.
+        if self.publications.uploads.get(&worker).is_none_or(|(latest, _)| upload.number > *latest) {
+            self.publications.uploads.insert(worker, (upload.number, Some(upload)));
+        }
+        let counts = self.averaging.as_ref().map(|averaging| averaging.counts).unwrap_or_default();
+        out.push(Effect::Reply { session, reply: Reply::Uploaded { counts } });
+        Ok(())
+    }
+
+    /// Executes the order to assign a worker's upload.
+    pub(super) fn assign(
+        &mut self,
+        now: Time,
+        (worker, number): (WorkerId, u64),
+        publication: PublicationId,
+        counts: WorkCounts,
+        out: &mut Vec<Effect>,
+    ) {
+        let latest = self.publications.uploads.get_mut(&worker).filter(|(latest, _)| *latest == number);
+        let Some(Upload { slices, state, .. }) = latest.and_then(|(_, upload)| upload.take()) else { return };
+        let Some(averaging) = &mut self.averaging else {
+            self.log_assignment(publication, &slices, state.as_ref(), out);
+            self.assign_between_steps(publication, slices, state);
+            return;
+        };
+        if counts.records >= averaging.counts.records {
+            averaging.counts = counts;
+        }
+        self.store.assign(slices, Version(counts.steps.0));
+        self.publications.last = publication;
+        self.open = counts.steps;
+        self.made = Made { examples: counts.examples, pushes: counts.records, at: now };
+        if let Some(state) = state {
+            self.publications.state = state;
+            self.set_restart_point(out);
+        }
+        self.after_apply(now, out);
+    }
+
+    /// Assigns parameters in a pushing run, where they are a new version but not a step.
+    pub(super) fn assign_between_steps(
+        &mut self,
+        publication: PublicationId,
+        slices: Vec<SliceValues>,
+        state: Option<ScriptState>,
+    ) {
+        self.store.assign(slices, self.store.version().next());
+        self.publications.last = publication;
+        self.publications.assignments += 1;
+        if let Some(state) = state {
+            self.publications.state = state;
+        }
+    }
+
+    pub(super) fn fetch(&mut self, session: SessionId, worker: WorkerId, out: &mut Vec<Effect>) {
+        self.publications.fetches.insert(session, worker);
+        self.answer_fetches(out);
+    }
+
+    pub(super) fn answer_fetches(&mut self, out: &mut Vec<Effect>) {
+        if !self.started {
+            return;
+        }
+        for session in std::mem::take(&mut self.publications.fetches).into_keys() {
+            let Publications { last: publication, ref state, .. } = self.publications;
+            let reply = Reply::Fetched { publication, slices: self.store.values(), state: state.clone() };
+            out.push(Effect::Reply { session, reply });
+        }
+    }
+}

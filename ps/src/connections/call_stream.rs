@@ -1,0 +1,177 @@
+//! Serves one stream on which a worker makes collective calls, publishes or fetches.
+
+use std::pin::pin;
+use std::sync::Arc;
+
+use bytemuck::cast_slice_mut;
+use bytes::Bytes;
+use rkyv::util::AlignedVec;
+use tokio::sync::mpsc;
+use windlass_common::blob::{Blob, even_part};
+use windlass_common::wire::{Body, Envelope, Header, Reject, STATE_BYTES_MAX};
+use windlass_ps_core::SessionId;
+use windlass_ps_core::shard::{Event, Reply, ScriptRequest, ScriptRequestKind, ScriptState, Upload};
+use windlass_transport::{Connection, FrameReceiver, FrameSender, Role, bytes_of};
+
+use crate::connections::error::SessionError;
+use crate::shard::ShardHandle;
+use crate::shard::message::PendingReply;
+
+/// Longest header: that of a chunk with the most members, receivers and segments, and the longest tag.
+const HEADER_BYTES_MAX: usize = 32 << 10;
+/// Replies that may wait for the stream. A window of chunks has far fewer, and the rest are notices that queue up
+/// behind a slow transfer.
+const REPLIES_MAX: usize = 4096;
+/// A payload's memory grows by this many floats at a time, so that a header alone cannot claim much of it.
+const GROWTH_FLOATS: usize = 1 << 20;
+
+/// Serves a stream until it ends. Its first frame, which names the shard, has been read.
+pub(crate) async fn serve(
+    session: SessionId,
+    envelope: Envelope,
+    connection: Connection,
+    (sender, receiver): (FrameSender, FrameReceiver),
+    (shard, shards): (ShardHandle, u32),
+) -> Result<(), SessionError> {
+    let (replies, outgoing) = mpsc::channel(REPLIES_MAX);
+    let peer = connection.peer();
+    shard.attach(session, replies.clone(), connection);
+    let mut writing = Box::pin(write(envelope, sender, outgoing));
+    let mut reader = Reader { session, peer, receiver, shard, shards };
+    let result = {
+        let mut reading = pin!(reader.run());
+        // Both directions share one task, so that a result is sent without waking another.
+        tokio::select! {
+            biased;
+            result = &mut reading => {
+                tokio::spawn(writing);
+                result
+            }
+            () = &mut writing => reading.await,
+        }
+    };
+    if let Err(SessionError::Refused(reason)) = &result {
+        let _ = replies.try_send(Reply::Rejected { sequence: None, reason: reason.clone() }.into());
+    }
+    reader.shard.closed(session);
+    result
+}
+
+struct Reader {
+    session: SessionId,
+    peer: Role,
+    receiver: FrameReceiver,
+    shard: ShardHandle,
+    shards: u32,
+}
+
+impl Reader {
+    async fn run(&mut self) -> Result<(), SessionError> {
+        let mut buffer = AlignedVec::new();
+        while let Some(bytes) = self.receiver.header(HEADER_BYTES_MAX, &mut buffer).await? {
+            let header = Header::decode(bytes)
+                .map_err(|error| SessionError::Refused(Reject::Malformed { reason: error.to_string() }))?;
+            let from = header.envelope();
+            if Role::Worker(from.worker) != self.peer {
+                let (certified, claimed) = (self.peer.to_string(), from.worker.to_string());
+                return Err(SessionError::Refused(Reject::WrongIdentity { certified, claimed }));
+            }
+            self.receiver.set_metered(matches!(header.body, Body::Chunk(_)));
+            let kind = match header.body {
+                Body::Chunk(chunk) => {
+                    chunk.check(from.worker, self.shard.intake.shape.codecs).map_err(invalid)?;
+                    let payload = self.read_blob(chunk.payload_bytes() as usize).await?;
+                    ScriptRequestKind::Chunk(chunk, payload)
+                }
+                Body::Upload { number, state_bytes, payload_bytes } => {
+                    ScriptRequestKind::Upload(self.read_upload(number, state_bytes, payload_bytes).await?)
+                }
+                Body::Fetch => ScriptRequestKind::Fetch,
+                _ => return Err(SessionError::Refused(Reject::NotAllowed { role: self.peer.to_string() })),
+            };
+            self.shard.request(Event::Script(ScriptRequest { session: self.session, from, kind })).await;
+        }
+        Ok(())
+    }
+
+    async fn read_upload(
+        &mut self,
+        number: u64,
+        state_bytes: Option<u64>,
+        found: u64,
+    ) -> Result<Upload, SessionError> {
+        let (shape, total) = (Arc::clone(&self.shard.intake.shape), state_bytes.unwrap_or(0));
+        if total > STATE_BYTES_MAX {
+            return Err(invalid(format!("the state has {total} bytes, over the limit of {STATE_BYTES_MAX}")));
+        }
+        let part_bytes = even_part(total, self.shards, shape.shard.0).len();
+        let expected = 4 * shape.values() + part_bytes as u64;
+        if expected != found {
+            return Err(SessionError::Refused(Reject::WrongPayload { expected, found }));
+        }
+        let mut slices = Vec::with_capacity(shape.parts.len());
+        for part in &shape.parts {
+            let mut values = vec![0.0_f32; part.values as usize];
+            self.receiver.payload(cast_slice_mut(&mut values)).await?;
+            slices.push(Arc::new(values));
+        }
+        let part = self.read_blob(part_bytes).await?;
+        Ok(Upload { number, slices, state: state_bytes.map(|total| ScriptState { part, total }) })
+    }
+
+    async fn read_blob(&mut self, len: usize) -> Result<Blob, SessionError> {
+        let (mut words, floats) = (Vec::<f32>::new(), len.div_ceil(4));
+        let no_memory = |_| invalid(format!("the server has no memory for {len} more bytes"));
+        words.try_reserve_exact(floats).map_err(no_memory)?;
+        while words.len() < floats {
+            let start = 4 * words.len();
+            words.resize(floats.min(words.len() + GROWTH_FLOATS), 0.0);
+            let bytes: &mut [u8] = cast_slice_mut(&mut words);
+            let end = len.min(bytes.len());
+            self.receiver.payload(&mut bytes[start..end]).await?;
+        }
+        Ok(Blob::from_words(words, len))
+    }
+}
+
+fn invalid(reason: String) -> SessionError {
+    SessionError::Refused(Reject::InvalidCall { reason })
+}
+
+/// Writes replies in the order in which the shard gave them.
+async fn write(envelope: Envelope, mut sender: FrameSender, mut outgoing: mpsc::Receiver<PendingReply>) {
+    let mut header = AlignedVec::new();
+    while let Some(PendingReply { reply, .. }) = outgoing.recv().await {
+        let Some((body, payload)) = encode(reply) else { continue };
+        sender.set_metered(matches!(body, Body::ChunkResult(_)));
+        if let Err(error) = envelope.header(body).encode(&mut header) {
+            tracing::error!(%error, "could not encode a response");
+            return;
+        }
+        if let Err(error) = sender.send(&header, payload).await {
+            tracing::debug!(%error, "a session's stream has ended");
+            return;
+        }
+    }
+    let _ = sender.finish();
+}
+
+/// The frame of a reply, whose payload is not copied; `None` for replies that only pushes and pulls get.
+fn encode(reply: Reply) -> Option<(Body, Vec<Bytes>)> {
+    Some(match reply {
+        Reply::ChunkResult { result, payload } => {
+            (Body::ChunkResult(result), payload.into_iter().map(Bytes::from_owner).collect())
+        }
+        Reply::Fetched { publication, slices, state } => {
+            let payload =
+                Vec::from_iter(slices.into_iter().map(bytes_of).chain([Bytes::from_owner(state.part)]));
+            let payload_bytes = payload.iter().map(|bytes| bytes.len() as u64).sum();
+            (Body::Fetched { publication, state_bytes: state.total, payload_bytes }, payload)
+        }
+        Reply::CallFailed { call, reason } => (Body::CallFailed { call, reason }, Vec::new()),
+        Reply::Uploaded { counts } => (Body::Uploaded { counts }, Vec::new()),
+        Reply::Rejected { sequence, reason } => (Body::Rejected { sequence, reason }, Vec::new()),
+        Reply::Alive => (Body::Alive, Vec::new()),
+        _ => return None,
+    })
+}

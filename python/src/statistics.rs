@@ -1,0 +1,137 @@
+//! Measures how a script's worker spends its time, and pads its steps if the plan emulates their duration.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use windlass_common::ids::Step;
+use windlass_common::wire::{CallWork, WorkerReport};
+use windlass_worker::client::{BlockingClient, ClientError, OverlappedPush};
+use windlass_worker::emulation::{Begun, Emulation};
+
+/// Pads a script's steps to the duration that `--step-time` specifies.
+#[derive(Debug)]
+pub(crate) struct Pace {
+    emulation: Emulation,
+    begun: Begun,
+    /// Whether each push ends a step. With `--sync-every` and in federated modes, the script reports its local steps
+    /// instead.
+    push_ends_step: bool,
+}
+
+impl Pace {
+    pub(crate) fn new(client: &BlockingClient) -> Self {
+        let emulation =
+            Emulation::new(client.plan(), client.worker(), Step(0)).reporting_to(client.timeline());
+        let plan = client.plan();
+        let is_federated_script = plan.training.share.is_some() && plan.mode.local().is_some();
+        let push_ends_step = plan.training.interval.is_none() && !is_federated_script;
+        Self { begun: emulation.begin(), emulation, push_ends_step }
+    }
+
+    pub(crate) fn begin(&mut self) -> Begun {
+        std::mem::replace(&mut self.begun, self.emulation.begin())
+    }
+
+    pub(crate) fn end(&mut self) {
+        let begun = self.begin();
+        self.emulation.finish(begun);
+        self.begin();
+    }
+}
+
+/// A connected client and its worker's statistics.
+#[derive(Debug)]
+pub(crate) struct Joined {
+    /// A push that started during a backward pass. It must be dropped before the client, which waits for it.
+    pub(crate) overlapped: Option<OverlappedPush>,
+    pub(crate) client: BlockingClient,
+    steps: u64,
+    work: u64,
+    /// When the first pull and the latest push completed.
+    pub(crate) began: Option<Instant>,
+    ended: Instant,
+    /// The time spent waiting for pushes. All other time counts as computation.
+    pub(crate) waited: Duration,
+}
+
+impl Joined {
+    pub(crate) fn new(client: BlockingClient) -> Self {
+        let (began, ended, waited) = (None, Instant::now(), Duration::ZERO);
+        Self { overlapped: None, client, steps: 0, work: 0, began, ended, waited }
+    }
+
+    /// Runs a request that is no push. Its time counts as waiting, and not as part of an emulated step.
+    pub(crate) fn wait<T>(
+        &mut self,
+        pace: &Mutex<Pace>,
+        work: Option<CallWork>,
+        call: impl FnOnce(&mut BlockingClient) -> Result<T, ClientError>,
+    ) -> Result<T, ClientError> {
+        let work = work.filter(|_| self.client.plan().is_averaging());
+        if work.is_some_and(|work| work.is_step) {
+            pace.lock().end();
+        }
+        let before = Instant::now();
+        let result = call(&mut self.client)?;
+        pace.lock().begun.set_aside(before.elapsed());
+        if self.began.is_none() {
+            // The first request waits for the run to start. Pushing runs start their clock with the first pull.
+            self.began = self.client.plan().is_averaging().then(Instant::now);
+            pace.lock().begin();
+        } else if work.is_some() || !self.client.watch().stage().is_idle() {
+            self.ended = Instant::now();
+            self.waited += self.ended - before;
+        }
+        if let Some(work) = work {
+            self.steps += u64::from(work.is_step);
+            self.work += u64::from(work.examples);
+        }
+        Ok(result)
+    }
+
+    /// Starts a further training. The time since the end of the last one does not count.
+    pub(crate) fn resume(&mut self, pace: &Mutex<Pace>) {
+        let now = Instant::now();
+        self.began = self.began.map(|began| began + now.saturating_duration_since(self.ended.max(began)));
+        self.ended = now;
+        pace.lock().begin();
+    }
+
+    /// Runs a push and updates the statistics. A background push does not count as waiting.
+    pub(crate) fn push<T>(
+        &mut self,
+        examples: u32,
+        (pace, in_background): (&Mutex<Pace>, bool),
+        call: impl FnOnce(&mut BlockingClient) -> Result<T, ClientError>,
+    ) -> Result<T, ClientError> {
+        if let pace @ Pace { push_ends_step: true, .. } = &mut *pace.lock() {
+            pace.end();
+        }
+        let before = Instant::now();
+        let pushed = call(&mut self.client)?;
+        self.ended = Instant::now();
+        if !in_background {
+            self.waited += self.ended - before;
+            pace.lock().begin();
+        }
+        self.steps += 1;
+        self.work += u64::from(examples);
+        Ok(pushed)
+    }
+
+    /// The worker's statistics. The client adds its own network measurements.
+    pub(crate) fn report(&self) -> WorkerReport {
+        let active = self.began.map_or(Duration::ZERO, |began| self.ended.saturating_duration_since(began));
+        WorkerReport {
+            steps: self.steps,
+            work: self.work,
+            compute_us: micros(active.saturating_sub(self.waited)),
+            active_us: micros(active),
+            ..WorkerReport::default()
+        }
+    }
+}
+
+fn micros(time: Duration) -> u64 {
+    time.as_micros().try_into().unwrap_or(u64::MAX)
+}

@@ -1,0 +1,415 @@
+//! Connects a simulated script to the world, as the real client connects one to the network.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::Poll;
+
+use windlass_common::blob::{Blob, even_part};
+use windlass_common::ids::{ClientId, GroupId, ShardId, Stage, Step, WorkerId};
+use windlass_common::slice_map::SliceMap;
+use windlass_common::wire::{
+    self, Answer, Body, CallId, Envelope, Group, OnFinished, Question, Reject, Signals, StageInfo,
+    WorkerReport,
+};
+use windlass_ps_core::SessionId;
+use windlass_ps_core::coordinator;
+use windlass_ps_core::shard::{self, Reply, Request, ScriptRequest, ScriptRequestKind, ScriptState, Upload};
+use windlass_worker_core::collective::{Collective, Context, Gathered};
+use windlass_worker_core::{self as core, AckPolicy, Work, Worker};
+
+use super::config::Config;
+use crate::sim::Counts;
+
+/// What reaches a worker.
+#[derive(Debug)]
+pub(super) enum Incoming {
+    Control(Envelope, Body),
+    Reply(SessionId, Reply),
+    Broken(SessionId),
+}
+
+/// What a worker sends.
+#[derive(Debug)]
+pub(super) enum Outgoing {
+    Control(coordinator::Event),
+    Shard(ShardId, SessionId, shard::Event<Vec<f32>>),
+}
+
+/// The messages of one process.
+#[derive(Debug, Default)]
+pub(super) struct Mailbox {
+    pub(super) incoming: VecDeque<Incoming>,
+    pub(super) outgoing: Vec<Outgoing>,
+    /// Whether the script is in the midst of a training, where it may be killed.
+    pub(super) is_training: bool,
+}
+
+/// What the scripts and the world note for each other's checks.
+#[derive(Debug, Default)]
+pub(super) struct Notes {
+    pub(super) counts: Counts,
+    pub(super) sessions: u64,
+    /// Of an averaging run in this lineage: the signals of each operation, the steps at the last checkpoint, and the
+    /// examples at the last publication.
+    pub(super) signals: BTreeMap<usize, Signals>,
+    pub(super) checkpointed_steps: u64,
+    pub(super) published_examples: u64,
+    /// The operation after the last publication that was to become a checkpoint.
+    pub(super) saved: usize,
+    /// Of a pushing run: each worker's pushes in each training, and the parameters after each training.
+    pub(super) pushes: BTreeMap<(usize, WorkerId), usize>,
+    pub(super) results: BTreeMap<usize, Vec<f32>>,
+    pub(super) has_killed: bool,
+}
+
+impl Notes {
+    pub(super) fn session(&mut self) -> SessionId {
+        self.sessions += 1;
+        SessionId(self.sessions)
+    }
+}
+
+/// A worker that has joined.
+pub(super) struct Client<'a> {
+    pub(super) config: &'a Config,
+    pub(super) rank: WorkerId,
+    pub(super) stage: StageInfo,
+    pub(super) notes: Rc<RefCell<Notes>>,
+    mailbox: Rc<RefCell<Mailbox>>,
+    control: SessionId,
+    envelope: Envelope,
+    cuts: SliceMap,
+    core: Worker,
+    /// The streams for calls and for pushes, by shard.
+    calls: Vec<SessionId>,
+    links: Vec<SessionId>,
+    /// The group of the last call.
+    group: GroupId,
+    sequences: BTreeMap<(Stage, GroupId), u64>,
+    requests: u64,
+}
+
+impl<'a> Client<'a> {
+    pub(super) async fn join(
+        config: &'a Config,
+        (rank, control): (WorkerId, SessionId),
+        mailbox: Rc<RefCell<Mailbox>>,
+        notes: Rc<RefCell<Notes>>,
+    ) -> Self {
+        let (plan, process) = (&config.plan, control.0 as u32);
+        let joined =
+            coordinator::Event::WorkerJoined { session: control, worker: rank, process, is_loading: false };
+        mailbox.borrow_mut().outgoing.push(Outgoing::Control(joined));
+        let (envelope, welcome) = loop {
+            if let Incoming::Control(envelope, Body::Welcome(welcome)) = receive(&mailbox).await {
+                break (envelope, welcome);
+            }
+        };
+        let shards = plan.cluster.shards() as usize;
+        let mut core = Worker::new(shards, AckPolicy::of(plan));
+        let admitted =
+            core::Event::Admitted { lineage: envelope.lineage, next: welcome.next, from_copies: false };
+        core.handle(admitted, &mut Vec::new());
+        let cuts =
+            SliceMap::new(&plan.layout().expect("it is checked"), &plan.placement().expect("it is checked"));
+        let [calls, links] = [(); 2].map(|()| (0..shards).map(|_| notes.borrow_mut().session()).collect());
+        let (stage, sequences) = (welcome.stage, BTreeMap::new());
+        Self {
+            config,
+            rank,
+            stage,
+            notes,
+            mailbox,
+            control,
+            envelope,
+            cuts,
+            core,
+            calls,
+            links,
+            group: GroupId::WORLD,
+            sequences,
+            requests: 0,
+        }
+    }
+
+    pub(super) fn count(&self, what: &'static str) {
+        self.notes.borrow_mut().counts.add(what, 1);
+    }
+
+    pub(super) fn set_training(&self, is_training: bool) {
+        self.mailbox.borrow_mut().is_training = is_training;
+    }
+
+    fn tell(&self, event: coordinator::Event) {
+        self.mailbox.borrow_mut().outgoing.push(Outgoing::Control(event));
+    }
+
+    fn request(&self, shard: ShardId, session: SessionId, kind: ScriptRequestKind) {
+        let event = shard::Event::Script(ScriptRequest { session, from: self.envelope, kind });
+        self.mailbox.borrow_mut().outgoing.push(Outgoing::Shard(shard, session, event));
+    }
+
+    /// The next message. A stream for calls that breaks is replaced.
+    async fn receive(&mut self) -> (Incoming, Option<ShardId>) {
+        let incoming = receive(&self.mailbox).await;
+        let Incoming::Broken(session) = incoming else { return (incoming, None) };
+        let shard = self.calls.iter().position(|&known| known == session);
+        shard.into_iter().for_each(|shard| self.calls[shard] = self.notes.borrow_mut().session());
+        (incoming, shard.map(|shard| ShardId(shard as u32)))
+    }
+
+    /// The context of the next call of the world group, or of a group of these members.
+    pub(super) fn context(&mut self, members: Option<[WorkerId; 2]>, tag: &str) -> Context {
+        let group = match members {
+            None => {
+                Group { id: GroupId::WORLD, members: self.stage.world.clone(), on_finished: OnFinished::Skip }
+            }
+            Some([a, b]) => {
+                Group { id: GroupId(4 * a.0 + b.0), members: vec![a, b], on_finished: OnFinished::Fail }
+            }
+        };
+        // Groups do not share streams.
+        if std::mem::replace(&mut self.group, group.id) != group.id {
+            self.calls.fill_with(|| self.notes.borrow_mut().session());
+        }
+        let next = self.sequences.entry((self.stage.stage, group.id)).or_default();
+        let id = CallId { stage: self.stage.stage, sequence: std::mem::replace(next, *next + 1) };
+        let (plan, chunking) = (&self.config.plan, self.config.chunking);
+        Context {
+            group,
+            id,
+            tag: tag.into(),
+            step: Step(0),
+            shards: plan.cluster.shards(),
+            codecs: plan.codecs,
+            chunking,
+        }
+    }
+
+    pub(super) async fn call(&mut self, mut call: Collective<'_>) -> Result<Gathered, Reject> {
+        while !call.is_done() {
+            for (shard, &session) in (0..).map(ShardId).zip(&self.calls) {
+                while let Some((chunk, payload)) = call.next_chunk(shard, u32::MAX) {
+                    self.request(
+                        shard,
+                        session,
+                        ScriptRequestKind::Chunk(Box::new(chunk), payload[..].into()),
+                    );
+                }
+            }
+            match self.receive().await {
+                (_, Some(shard)) => call.resend(shard),
+                (Incoming::Reply(session, reply), _) if self.calls.contains(&session) => match reply {
+                    Reply::ChunkResult { result, payload } => {
+                        let payload = Vec::from_iter(payload.iter().flat_map(|blob| blob.iter().copied()));
+                        call.accept(&result, &payload).expect("a result fits its call");
+                    }
+                    Reply::CallFailed { call: id, reason } if id == call.id() => return Err(reason),
+                    Reply::Rejected { reason, .. } => {
+                        panic!("a chunk of {} is rejected: {reason}", self.rank)
+                    }
+                    _ => {}
+                },
+                _ => {}
+            }
+        }
+        Ok(call.finish())
+    }
+
+    pub(super) async fn gather(
+        &mut self,
+        bytes: &[u8],
+        receivers: Option<Vec<WorkerId>>,
+    ) -> Result<Gathered, Reject> {
+        let context = self.context(None, "gathering");
+        self.call(Collective::gather(context, bytes, receivers)).await
+    }
+
+    /// Sends one request to each shard on a new stream, again if that breaks. Returns the replies.
+    async fn ask_shards(&mut self, request: impl Fn(&Self, ShardId) -> ScriptRequestKind) -> Vec<Reply> {
+        let mut replies = Vec::from_iter(self.calls.iter().map(|_| None));
+        let mut streams = BTreeMap::new();
+        let mut unsent = Vec::from_iter((0..replies.len() as u32).map(ShardId));
+        while replies.iter().any(Option::is_none) {
+            for shard in unsent.drain(..) {
+                let session = self.notes.borrow_mut().session();
+                streams.insert(session, shard);
+                self.request(shard, session, request(self, shard));
+            }
+            match self.receive().await.0 {
+                Incoming::Broken(session) => unsent.extend(streams.remove(&session)),
+                Incoming::Reply(_, Reply::Alive) | Incoming::Control(..) => {}
+                Incoming::Reply(session, reply) => {
+                    if let Some(shard) = streams.remove(&session) {
+                        replies[shard.index()] = Some(reply);
+                    }
+                }
+            }
+        }
+        replies.into_iter().flatten().collect()
+    }
+
+    async fn ask(&mut self, question: Question) -> Result<Answer, Reject> {
+        self.requests += 1;
+        self.tell(coordinator::Event::Asked { session: self.control, number: self.requests, question });
+        loop {
+            if let Incoming::Control(_, Body::Answer { number, answer }) = self.receive().await.0 {
+                assert_eq!(number, self.requests, "a question is answered once");
+                return answer;
+            }
+        }
+    }
+
+    pub(super) async fn publish(&mut self, values: &[f32], state: Option<&[u8]>) {
+        let (number, shards) = (self.requests + 1, self.calls.len() as u32);
+        let upload = |client: &Self, shard: ShardId| {
+            let slices = client
+                .cuts
+                .of(shard.index())
+                .iter()
+                .map(|slice| Arc::new(values[slice.flat.clone()].to_vec()));
+            let part = |state: &[u8]| ScriptState {
+                part: Blob::from(&state[even_part(state.len() as u64, shards, shard.0)]),
+                total: state.len() as u64,
+            };
+            ScriptRequestKind::Upload(Upload { number, slices: slices.collect(), state: state.map(part) })
+        };
+        let Reply::Uploaded { counts } = self.ask_shards(upload).await.remove(0) else {
+            panic!("an upload is rejected")
+        };
+        let answer = self.ask(Question::Publish { upload: number, has_state: state.is_some(), counts }).await;
+        assert_eq!(answer, Ok(Answer::Published));
+        self.core.invalidate();
+        self.count("script publications");
+    }
+
+    pub(super) async fn fetch(&mut self) -> (Vec<f32>, Vec<u8>) {
+        let (mut values, mut bytes) = (vec![0.0; self.config.tensors().iter().sum()], Vec::new());
+        for (shard, reply) in self.ask_shards(|_, _| ScriptRequestKind::Fetch).await.into_iter().enumerate() {
+            let Reply::Fetched { slices, state, .. } = reply else {
+                panic!("a fetch is answered with {reply:?}")
+            };
+            self.cuts
+                .of(shard)
+                .iter()
+                .zip(slices)
+                .for_each(|(cut, slice)| values[cut.flat.clone()].copy_from_slice(&slice));
+            bytes.extend_from_slice(&state.part);
+        }
+        (values, bytes)
+    }
+
+    /// Passes the barrier at the end of a stage.
+    pub(super) async fn pass(&mut self, stage: Stage) {
+        let answer = self.ask(Question::Barrier { stage, report: WorkerReport::default() }).await;
+        let Ok(Answer::Passed(info)) = answer else {
+            panic!("{} is not let past stage {stage}: {answer:?}", self.rank)
+        };
+        assert!(info.stage > stage, "a barrier ends its stage");
+        if info.stage.training() > self.stage.stage.training() && !self.config.plan.is_averaging() {
+            self.core.begin_training();
+            self.count("script trainings begun");
+        }
+        self.stage = info;
+    }
+
+    /// Pulls, or pushes a gradient with this value in every element. Returns the first parameter of each shard that
+    /// sent any, or `None` if training is over.
+    pub(super) async fn exchange(&mut self, gradient: Option<f32>, pull: bool) -> Option<Vec<f32>> {
+        let work = Work { client: ClientId(self.rank.0), examples: 4, work: 4, loss: 0.0 };
+        let event = gradient.map_or(core::Event::Pull, |_| core::Event::Push { work, pull });
+        self.drive(event, gradient.unwrap_or(0.0), pull).await
+    }
+
+    async fn drive(&mut self, event: core::Event, gradient: f32, pull: bool) -> Option<Vec<f32>> {
+        let (mut effects, mut seen) = (Vec::new(), Vec::new());
+        self.core.handle(event, &mut effects);
+        loop {
+            for effect in std::mem::take(&mut effects) {
+                match effect {
+                    core::Effect::Send { shard, push, pull } => {
+                        self.send(shard, push.map(|push| (push, gradient)), pull)
+                    }
+                    core::Effect::Ready { .. } => return Some(seen),
+                    core::Effect::Taken(_) if !pull => return Some(seen),
+                    core::Effect::Finished => return None,
+                    core::Effect::Failed(reason) => {
+                        panic!("a request of {} is rejected: {reason}", self.rank)
+                    }
+                    _ => {}
+                }
+            }
+            let Incoming::Reply(session, reply) = self.receive().await.0 else { continue };
+            let Some(shard) = self.links.iter().position(|&link| link == session) else { continue };
+            let reply = match reply {
+                Reply::Held { sequence, .. } => core::Reply::Held { sequence },
+                Reply::Settled { sequence, outcome } => core::Reply::Settled { sequence, outcome },
+                Reply::Values { step, snapshot, clients, .. } => {
+                    seen.extend(snapshot.values().next().map(|slice| slice[0]));
+                    core::Reply::Values { step, version: snapshot.version, clients }
+                }
+                Reply::Finished { .. } => core::Reply::Finished,
+                Reply::Rejected { reason, .. } => core::Reply::Rejected(reason),
+                _ => continue,
+            };
+            self.core.handle(core::Event::Reply { shard, reply }, &mut effects);
+        }
+    }
+
+    fn send(&self, shard: usize, push: Option<(core::Push, f32)>, pull: Option<core::Pull>) {
+        let (parts, codec) =
+            (Vec::from_iter(self.cuts.of(shard).iter().map(|cut| cut.part)), wire::Codec::F32);
+        let elements: u64 = parts.iter().map(|part| part.values).sum();
+        let push = push.map(|(core::Push { sequence, step, base, work }, gradient)| {
+            let Work { client, examples, work, loss } = work;
+            let (rate, payload_bytes) = (None, 4 * elements);
+            let push = wire::Push {
+                sequence,
+                step,
+                base,
+                client,
+                examples,
+                work,
+                loss,
+                rate,
+                codec,
+                parts,
+                payload_bytes,
+            };
+            (push, vec![gradient; elements as usize])
+        });
+        let pull = pull.map(|core::Pull { step, have }| wire::Pull {
+            step,
+            have,
+            slices: Vec::new(),
+            codec,
+            in_place: false,
+        });
+        let (Envelope { run, lineage, membership, worker, incarnation }, session) =
+            (self.envelope, self.links[shard]);
+        let request = Request { session, run, lineage, worker, membership, incarnation, push, pull };
+        let outgoing = Outgoing::Shard(ShardId(shard as u32), session, shard::Event::Request(request));
+        self.mailbox.borrow_mut().outgoing.push(outgoing);
+    }
+
+    /// Ends the script of an idle worker in one of three ways: with the result, by leaving, or without a word.
+    pub(super) async fn end(mut self, way: u64) {
+        if way == 0 {
+            self.tell(coordinator::Event::WorkerDone { session: self.control });
+            assert_eq!(self.drive(core::Event::Result, 0.0, true).await, None);
+        }
+        if way < 2 {
+            let report = WorkerReport { finished: true, ..WorkerReport::default() };
+            self.tell(coordinator::Event::WorkerLeft { session: self.control, report });
+        } else {
+            self.count("script exits while idle");
+        }
+    }
+}
+
+async fn receive(mailbox: &RefCell<Mailbox>) -> Incoming {
+    poll_fn(|_| mailbox.borrow_mut().incoming.pop_front().map_or(Poll::Pending, Poll::Ready)).await
+}

@@ -1,0 +1,186 @@
+//! Draws a run of scripts from a seed.
+
+use std::fmt;
+
+use windlass_common::codec::Codec;
+use windlass_common::layout::{Initial, Variable};
+use windlass_common::plan::{
+    Checkpoints, Clients, Cluster, Codecs, Data, Every, FORMAT, Fedavg, Hosting, Membership, Mode, Model,
+    OWN_MODEL, Plan, ROUNDS_MAX, Share, Stale, StalenessScaling, Training,
+};
+use windlass_common::rng::{Purpose, Rng};
+use windlass_worker_core::collective::Chunking;
+
+use crate::cluster::{constant, fedavg, local};
+
+/// A run of scripts, and what goes wrong in it.
+#[derive(Clone, Debug)]
+pub struct Config {
+    pub(super) plan: Plan,
+    pub(super) chunking: Chunking,
+    /// For each training, the operations or pushes that each worker makes in it.
+    pub(super) lengths: Vec<Vec<usize>>,
+    /// Whether rank 0 of a pushing run also publishes between its pushes.
+    pub(super) publishes_midway: bool,
+    /// Of 1,000 requests to shards, how many break their stream, and how many are duplicated.
+    pub(super) breaks: u64,
+    pub(super) duplicates: u64,
+    /// The most workers or servers that are killed.
+    pub(super) kills: u32,
+    /// Whether an observer asks for checkpoints.
+    pub(super) requests_checkpoints: bool,
+}
+
+/// The random numbers of one part of a simulation. They do not overlap with those of the cluster of the same seed.
+pub(super) fn rng(seed: u64, part: u64) -> Rng {
+    Rng::new(seed, Purpose::Simulation(1 << 60 | part))
+}
+
+pub(super) fn pick<T: Clone>(rng: &mut Rng, choices: &[T]) -> T {
+    choices[rng.below(choices.len() as u64) as usize].clone()
+}
+
+impl Config {
+    /// The run of this seed. Half of all are averaging runs.
+    pub fn drawn(seed: u64) -> Self {
+        let rng = &mut rng(seed, 0);
+        let (workers, is_averaging) = (1 + rng.below(4) as u32, rng.below(2) == 0);
+        let mut plan = plan(seed, rng, workers);
+        if is_averaging {
+            let pulls =
+                Vec::from_iter(Codec::for_pulls().into_iter().filter(|codec| codec.is_for_values_alone()));
+            let coded = Codecs { push: pick(rng, &Codec::all()), pull: pick(rng, &pulls) };
+            plan.codecs = pick(rng, &[Codecs::default(), coded, coded]);
+        } else {
+            (plan.training.share, plan.mode) = (Some(Share::Updates), mode(rng, workers));
+            let elastic = Membership::Elastic { workers_max: workers };
+            plan.cluster.membership = pick(rng, &[Membership::Fixed, Membership::Fixed, elastic]);
+            if plan.mode.name() != "fedasync" && rng.below(4) == 0 {
+                plan.optimizer = "momentum".parse().expect("it is an optimizer");
+            }
+        }
+        plan.check().expect("a drawn plan is valid");
+        let training = |rng: &mut Rng| {
+            let (longest, is_even) = (1 + rng.below(12), rng.below(2) == 0);
+            Vec::from_iter(
+                (0..workers).map(|_| if is_even { longest } else { rng.below(longest + 1) } as usize),
+            )
+        };
+        let (elements, window) = (64 << rng.below(3), 1 + rng.below(8) as u32);
+        Self {
+            plan,
+            chunking: Chunking { elements, first_bytes: 16, bytes: 40, window },
+            lengths: (0..=rng.below(3)).map(|_| training(rng)).collect(),
+            publishes_midway: rng.below(3) == 0,
+            breaks: pick(rng, &[0, 10, 60]),
+            duplicates: pick(rng, &[0, 30, 200]),
+            kills: pick(rng, &[0, 0, 1, 3]),
+            requests_checkpoints: rng.below(3) == 0,
+        }
+    }
+
+    /// The number of elements in each variable.
+    pub(super) fn tensors(&self) -> Vec<usize> {
+        self.plan.model.variables.iter().map(|variable| variable.len() as usize).collect()
+    }
+}
+
+fn plan(seed: u64, rng: &mut Rng, workers: u32) -> Plan {
+    let (servers, shards_per_server) = (1 + rng.below(2) as u32, 1 + rng.below(2) as u32);
+    let variable = |index| Variable::new(format!("v{index}"), &[1 + rng.below(150)], Initial::Zeros);
+    let variables = (0..servers * shards_per_server + 1).map(variable).collect();
+    let steps = Every::Steps(1 + rng.below(4));
+    Plan {
+        format: FORMAT,
+        name: "scripts".into(),
+        seed,
+        log: Default::default(),
+        mode: Mode::Sync { backup: 0 },
+        cluster: Cluster {
+            servers,
+            shards_per_server,
+            replicas: 0,
+            workers,
+            membership: Membership::Fixed,
+            join_deadline_s: 60,
+            rejoin_deadline_s: 60,
+            // The simulated workers send no heartbeats.
+            lease_s: 3600,
+            stall_deadline_s: 3600,
+        },
+        clients: Clients::one_per_worker(workers),
+        heterogeneity: Default::default(),
+        training: Training {
+            batch: 4,
+            passes: f64::INFINITY,
+            compute_threads: 1,
+            evaluate_every: 5 + rng.below(40),
+            overlap: true,
+            interval: None,
+            share: Some(Share::Average),
+        },
+        codecs: Codecs::default(),
+        optimizer: "sgd".parse().expect("it is an optimizer"),
+        schedule: constant(1.0),
+        checkpoints: Checkpoints {
+            every: pick(rng, &[Every::Never, Every::Seconds(1), steps, steps, steps]),
+            keep: 2,
+        },
+        data: Data {
+            path: String::new(),
+            label_column: String::new(),
+            validation: 0,
+            train_examples: 100,
+            fingerprint: String::new(),
+            schema: Default::default(),
+        },
+        model: Model::new(OWN_MODEL, variables),
+    }
+}
+
+fn mode(rng: &mut Rng, workers: u32) -> Mode {
+    let (scaling, buffer, local) = (StalenessScaling::None, 1 << rng.below(3), local(0.1));
+    let rounds = |cohort| Mode::Fedavg(Fedavg { hosting: Hosting::Fixed, ..fedavg(ROUNDS_MAX, cohort, 0.1) });
+    let modes = [
+        Mode::Sync { backup: 0 },
+        Mode::Sync { backup: workers / 2 },
+        Mode::Async { scaling, compensation: None, in_flight: 1 },
+        Mode::Ssp { staleness: Some(rng.below(3)), scaling, compensation: None, in_flight: 1 },
+        Mode::Softsync { buffer, scaling, stale: Stale::Kept },
+        Mode::Softsync { buffer, scaling, stale: Stale::Late },
+        rounds(workers),
+        rounds(workers.div_ceil(2)),
+        Mode::Fedbuff { buffer, scaling, local },
+        Mode::Fedasync { scaling, local },
+    ];
+    pick(rng, &modes)
+}
+
+impl fmt::Display for Config {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            plan,
+            chunking,
+            lengths,
+            publishes_midway,
+            breaks,
+            duplicates,
+            kills,
+            requests_checkpoints,
+        } = self;
+        let Plan { seed, mode, cluster, codecs, optimizer, checkpoints, .. } = plan;
+        let kind = if plan.is_averaging() { "averaging" } else { "pushing" };
+        write!(
+            f,
+            "scripts of seed {seed}: {kind} in {mode}, {:?}, {}x{} shards, {optimizer}, {} up, {} down, checkpoints \
+             {} (requested: {requests_checkpoints}), lengths {lengths:?}, publishes midway: {publishes_midway}, \
+             {chunking:?}, {breaks} breaks and {duplicates} duplicates in 1000, {kills} kills",
+            cluster.membership,
+            cluster.servers,
+            cluster.shards_per_server,
+            codecs.push,
+            codecs.pull,
+            checkpoints.every,
+        )
+    }
+}

@@ -1,0 +1,24 @@
+//! Simulates runs of scripts with the real cores: collectives, publications, barriers and their faults.
+//!
+//! A worker is an async function that reads like a script, and is polled whenever a message reaches it. It compares
+//! what it gets with a single-process oracle. The world delivers messages with random delays, breaks streams,
+//! duplicates requests, kills workers and servers, and checks every checkpoint.
+
+mod averaging;
+mod client;
+mod config;
+mod oracle;
+mod pushing;
+mod world;
+
+pub use config::Config;
+
+use super::Counts;
+
+/// Plays a run to its end, and returns how often things happened. With `is_logged` it prints every event.
+///
+/// # Panics
+/// If a result differs from the oracle's, a checkpoint is inconsistent, or the run fails or hangs.
+pub fn verified(config: &Config, is_logged: bool) -> Counts {
+    world::World::new(config, is_logged).play()
+}

@@ -1,0 +1,192 @@
+//! Draws the operations of an averaging script, and computes their results in one process without chunks or shards.
+
+use windlass_common::codec::{Codec, Scratch};
+use windlass_common::ids::WorkerId;
+use windlass_common::plan::Codecs;
+use windlass_common::rng::{Purpose, Rng};
+
+use super::config::{Config, pick, rng};
+
+/// One collective operation, with every participant's input in order of rank.
+#[derive(Clone, Debug)]
+pub(super) enum Action {
+    /// A reduce. With `work` it is one of gradients, whose mean is subtracted from the parameters: each participant's
+    /// examples, and whether it is a step.
+    Mean {
+        inputs: Vec<(Vec<f32>, f64)>,
+        work: Option<(Vec<u32>, bool)>,
+        mean: Option<Vec<f32>>,
+    },
+    Gather {
+        inputs: Vec<Vec<u8>>,
+        receivers: Option<Vec<WorkerId>>,
+    },
+    /// A message from the first participant to the last, in a group of their own.
+    Message(Vec<u8>),
+    /// The last participant reduces another number of elements than the others.
+    Mismatch {
+        elements: usize,
+    },
+}
+
+/// An operation, and the state of the run after it.
+#[derive(Clone, Debug)]
+pub(super) struct Operation {
+    pub(super) training: usize,
+    pub(super) participants: Vec<WorkerId>,
+    pub(super) action: Action,
+    /// Whether the script follows the signals of this call, and whether it publishes its state without any.
+    pub(super) follows_signals: bool,
+    pub(super) publishes_state: bool,
+    pub(super) after: Progress,
+}
+
+/// The parameters, and the work that has led to them.
+#[derive(Clone, Debug)]
+pub(super) struct Progress {
+    pub(super) parameters: Vec<f32>,
+    pub(super) steps: u64,
+    pub(super) examples: u64,
+}
+
+/// All operations of a run, in order.
+#[derive(Debug)]
+pub(super) struct Oracle {
+    pub(super) operations: Vec<Operation>,
+    initial: Progress,
+}
+
+impl Oracle {
+    pub(super) fn new(config: &Config) -> Self {
+        let (rng, elements) = (&mut rng(config.plan.seed, 1), config.tensors().iter().sum());
+        let initial = Progress { parameters: vec![0.0; elements], steps: 0, examples: 0 };
+        let (mut operations, mut progress) = (Vec::new(), initial.clone());
+        for (training, lengths) in config.lengths.iter().enumerate().filter(|_| config.plan.is_averaging()) {
+            let mut feedback = vec![(0, vec![0.0; elements]); lengths.len()];
+            for place in 0..lengths.iter().copied().max().unwrap_or(0) {
+                let ranks = (0..).map(WorkerId).zip(lengths).filter(|(_, length)| place < **length);
+                let participants = Vec::from_iter(ranks.map(|(rank, _)| rank));
+                let action = match rng.below(10) {
+                    0 => exact_mean(rng, participants.len()),
+                    1 => gather(rng, &participants),
+                    2 if participants.len() > 1 => Action::Message(bytes(rng)),
+                    3 if participants.len() > 1 => Action::Mismatch { elements: rng.below(600) as usize },
+                    _ => step(config, rng, &participants, &mut feedback, &mut progress),
+                };
+                let (follows_signals, publishes_state) = (rng.below(5) > 0, rng.below(10) == 0);
+                let after = progress.clone();
+                operations.push(Operation {
+                    training,
+                    participants,
+                    action,
+                    follows_signals,
+                    publishes_state,
+                    after,
+                });
+            }
+        }
+        Self { operations, initial }
+    }
+
+    /// The state of the run before the operation with this index.
+    pub(super) fn before(&self, index: usize) -> &Progress {
+        index.checked_sub(1).map_or(&self.initial, |last| &self.operations[last].after)
+    }
+
+    /// The state of the run at the end of a training.
+    pub(super) fn after_training(&self, training: usize) -> &Progress {
+        self.before(self.operations.partition_point(|operation| operation.training <= training))
+    }
+}
+
+fn bytes(rng: &mut Rng) -> Vec<u8> {
+    let len = pick(rng, &[0, 0, 1, 16, 17, 150]);
+    (0..len).map(|_| rng.bits() as u8).collect()
+}
+
+/// Elements and their weight. Those of weight 0 are NaN, which must not matter.
+fn input(rng: &mut Rng, len: usize) -> (Vec<f32>, f64) {
+    let weight = pick(rng, &[0.0, 0.3, 1.0, 3.0, 7.0]);
+    ((0..len).map(|_| if weight == 0.0 { f32::NAN } else { rng.unit() as f32 - 0.5 }).collect(), weight)
+}
+
+fn exact_mean(rng: &mut Rng, participants: usize) -> Action {
+    let len = pick(rng, &[0, 1, 64, 65, 1500]);
+    let inputs = Vec::from_iter((0..participants).map(|_| input(rng, len)));
+    Action::Mean { mean: Some(weighted_mean(&inputs, len)), inputs, work: None }
+}
+
+fn gather(rng: &mut Rng, participants: &[WorkerId]) -> Action {
+    let receivers = (rng.below(2) == 0).then(|| vec![pick(rng, participants)]);
+    Action::Gather { inputs: participants.iter().map(|_| bytes(rng)).collect(), receivers }
+}
+
+/// A reduce of gradients. `feedback` has each worker's number of encoded gradients, and its residual.
+fn step(
+    config: &Config,
+    rng: &mut Rng,
+    participants: &[WorkerId],
+    feedback: &mut [(u64, Vec<f32>)],
+    progress: &mut Progress,
+) -> Action {
+    let (len, codecs) = (progress.parameters.len(), config.plan.codecs);
+    let mut inputs = Vec::from_iter(participants.iter().map(|_| input(rng, len)));
+    if rng.below(12) == 0 {
+        inputs[0].0[rng.below(len as u64) as usize] = f32::INFINITY;
+    }
+    let overflows =
+        inputs.iter().any(|(gradient, weight)| *weight > 0.0 && gradient.iter().any(|x| !x.is_finite()));
+    let mean = (!overflows).then(|| {
+        let sent = |(&rank, (gradient, weight)): (&WorkerId, &(Vec<f32>, f64))| {
+            if *weight == 0.0 || codecs == Codecs::default() {
+                return (gradient.clone(), *weight);
+            }
+            let (calls, residual) = &mut feedback[rank.index()];
+            let is_biased = codecs.push.is_biased();
+            let sum = Vec::from_iter(
+                gradient.iter().zip(&*residual).map(|(g, e)| if is_biased { g + e } else { *g }),
+            );
+            let decoded = round_trip(config, codecs.push, (rank, *calls), &sum);
+            (*calls, *residual) =
+                (*calls + 1, sum.iter().zip(&decoded).map(|(sum, sent)| sum - sent).collect());
+            (decoded, *weight)
+        };
+        let sent = Vec::from_iter(participants.iter().zip(&inputs).map(sent));
+        round_trip(config, codecs.pull, (WorkerId(0), 0), &weighted_mean(&sent, len))
+    });
+    progress
+        .parameters
+        .iter_mut()
+        .zip(mean.iter().flatten())
+        .for_each(|(parameter, mean)| *parameter -= mean);
+    let (examples, is_step) =
+        (Vec::from_iter(inputs.iter().map(|(_, weight)| *weight as u32)), rng.below(4) > 0);
+    progress.steps += u64::from(is_step);
+    progress.examples += u64::from(examples.iter().sum::<u32>());
+    Action::Mean { inputs, work: Some((examples, is_step)), mean }
+}
+
+/// Encodes and decodes each tensor as a whole.
+fn round_trip(config: &Config, codec: Codec, (rank, step): (WorkerId, u64), elements: &[f32]) -> Vec<f32> {
+    let (mut decoded, mut start) = (vec![0.0; elements.len()], 0);
+    for (variable, len) in (0..).zip(config.tensors()) {
+        let (tensor, mut bytes) = (&elements[start..start + len], Vec::new());
+        let purpose = Purpose::PushRounding { source: rank.0, variable, step };
+        codec
+            .prepare(tensor, config.plan.seed, purpose, &mut Scratch::default())
+            .encode(0, tensor, &mut bytes);
+        codec.decode(&bytes, &mut decoded[start..start + len]).expect("an encoding can be decoded");
+        start += len;
+    }
+    decoded
+}
+
+fn weighted_mean(inputs: &[(Vec<f32>, f64)], len: usize) -> Vec<f32> {
+    let counted = Vec::from_iter(inputs.iter().filter(|(_, weight)| *weight > 0.0));
+    if let [(only, _)] = counted[..] {
+        return only.clone();
+    }
+    let total = counted.iter().map(|(_, weight)| weight).sum::<f64>() as f32;
+    let terms = |at: usize| counted.iter().map(move |(elements, weight)| *weight as f32 * elements[at]);
+    (0..len).map(|at| terms(at).reduce(|sum, term| sum + term).map_or(0.0, |sum| sum / total)).collect()
+}

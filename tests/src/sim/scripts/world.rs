@@ -1,0 +1,493 @@
+//! Carries the messages between the scripts and the cores, injects faults, and checks what the servers store.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Waker};
+
+use windlass_common::ids::{Lineage, RunId, ServerId, ShardId, WorkerId};
+use windlass_common::rng::Rng;
+use windlass_common::slice_map::SliceMap;
+use windlass_common::wire::{Envelope, Order, Report, Stop};
+use windlass_ps_core::coordinator::{self, Complete, Coordinator, Restore, RunState};
+use windlass_ps_core::shard::{self, Image, Shard};
+use windlass_ps_core::store::SliceValues;
+use windlass_ps_core::{SessionId, Time};
+
+use super::client::{Client, Incoming, Mailbox, Notes, Outgoing};
+use super::config::{Config, pick, rng};
+use super::oracle::Oracle;
+use super::{averaging, pushing};
+use crate::audit::assert_same;
+use crate::sim::Counts;
+use crate::sim::queue::Queue;
+
+const RUN: RunId = RunId(7);
+const TICK_US: u64 = 200_000;
+/// No run takes this long.
+const HANG_US: u64 = 600_000_000;
+/// The control streams of the observer and of the servers. Workers count theirs from 1.
+const OBSERVER: SessionId = SessionId(1 << 40);
+const SERVERS: u64 = OBSERVER.0 + 1;
+
+#[derive(Debug)]
+enum Happening {
+    Tick,
+    Start(WorkerId),
+    ToCoordinator(coordinator::Event),
+    ToShard(ShardId, shard::Event<Vec<f32>>),
+    /// To the process with this control stream.
+    ToWorker(SessionId, Incoming),
+    Manifest(Box<Complete>),
+}
+
+/// One direction of a stream, in which messages keep their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Channel {
+    Up(SessionId),
+    Down(SessionId),
+    Orders(ShardId),
+    Reports(ShardId),
+}
+
+struct Process<'a> {
+    rank: WorkerId,
+    mailbox: Rc<RefCell<Mailbox>>,
+    script: Pin<Box<dyn Future<Output = ()> + 'a>>,
+}
+
+pub(super) struct World<'a> {
+    config: &'a Config,
+    oracle: Rc<Oracle>,
+    notes: Rc<RefCell<Notes>>,
+    is_logged: bool,
+    rng: Rng,
+    now: u64,
+    /// What is going to happen in this lineage.
+    queue: Queue<Happening>,
+    /// The longest delay of each channel, and when its last message arrives.
+    channels: BTreeMap<Channel, (u64, u64)>,
+    coordinator: Coordinator,
+    shards: Vec<Shard<Vec<f32>>>,
+    cuts: SliceMap,
+    /// The processes by their control streams, and the process of each other stream.
+    processes: BTreeMap<SessionId, Process<'a>>,
+    owners: BTreeMap<SessionId, SessionId>,
+    images: BTreeMap<u64, BTreeMap<ShardId, Image>>,
+    latest: Option<Complete>,
+    kills: u32,
+    /// Whether a worker, or else a server, has been killed in this lineage of an averaging run.
+    killed_worker: Option<bool>,
+    recorded_examples: u64,
+    results: BTreeMap<ShardId, Vec<SliceValues>>,
+    is_over: bool,
+}
+
+impl<'a> World<'a> {
+    pub(super) fn new(config: &'a Config, is_logged: bool) -> Self {
+        let plan = &config.plan;
+        let mut world = Self {
+            config,
+            oracle: Rc::new(Oracle::new(config)),
+            notes: Rc::default(),
+            is_logged,
+            rng: rng(plan.seed, 2),
+            now: 0,
+            queue: Queue::new(),
+            channels: BTreeMap::new(),
+            coordinator: Coordinator::new(plan.clone(), RUN, Time(0)),
+            shards: Vec::new(),
+            cuts: SliceMap::new(
+                &plan.layout().expect("it is checked"),
+                &plan.placement().expect("it is checked"),
+            ),
+            processes: BTreeMap::new(),
+            owners: BTreeMap::new(),
+            images: BTreeMap::new(),
+            latest: None,
+            kills: config.kills,
+            killed_worker: None,
+            recorded_examples: 0,
+            results: BTreeMap::new(),
+            is_over: false,
+        };
+        world.begin_lineage();
+        world
+    }
+
+    pub(super) fn play(mut self) -> Counts {
+        while !self.is_over {
+            let (at, happening) = self.queue.pop().expect("there is always a next tick");
+            self.now = at;
+            assert!(at < HANG_US, "the run hangs: {:?}", self.coordinator.status().blocked);
+            if self.is_logged && !matches!(happening, Happening::Tick) {
+                println!("{:10.6} {:.330}", at as f64 / 1e6, format!("{happening:?}"));
+            }
+            match happening {
+                Happening::Tick => self.tick(),
+                Happening::Start(rank) => self.start(rank),
+                Happening::ToCoordinator(event) => self.coordinate(event),
+                Happening::ToShard(shard, event) => self.serve(shard, event),
+                Happening::ToWorker(control, incoming) => self.deliver(control, Some(incoming)),
+                Happening::Manifest(complete) => {
+                    let number = self.latest.insert(*complete).number;
+                    self.coordinate(coordinator::Event::CheckpointKept { number, kept: Ok(()) });
+                }
+            }
+        }
+        self.notes.take().counts
+    }
+
+    fn count(&self, what: &'static str) {
+        self.notes.borrow_mut().counts.add(what, 1);
+    }
+
+    /// Schedules something within this many microseconds, in no particular order.
+    fn later(&mut self, within_us: u64, happening: Happening) {
+        self.queue.push(self.now + self.rng.below(within_us), happening);
+    }
+
+    fn send(&mut self, channel: Channel, happening: Happening) {
+        let draw = || (pick(&mut self.rng, &[100, 100, 3000, 40_000]), 0);
+        let (delay, last) = self.channels.entry(channel).or_insert_with(draw);
+        *last = (self.now + self.rng.below(*delay)).max(*last);
+        self.queue.push(*last, happening);
+    }
+
+    /// Starts the servers from the latest checkpoint, and all scripts.
+    fn begin_lineage(&mut self) {
+        let (plan, lineage) = (&self.config.plan, self.coordinator.lineage());
+        let shard = |id| match &self.latest {
+            Some(latest) => Shard::restored(plan, RUN, lineage, id, self.images[&latest.number][&id].clone()),
+            None => Shard::new(plan, RUN, lineage, id),
+        };
+        let shards = (0..plan.cluster.shards()).map(ShardId).map(shard);
+        self.shards = shards.collect::<Result<_, _>>().expect("the plan is checked");
+        let state = self.shards[0].state();
+        self.recorded_examples = state.examples.0;
+        let notes = &mut *self.notes.borrow_mut();
+        (notes.checkpointed_steps, notes.published_examples) = (state.open.0, state.examples.0);
+        notes.signals.clear();
+        self.queue = Queue::new();
+        self.queue.push(self.now, Happening::Tick);
+        for server in (0..plan.cluster.servers).map(ServerId) {
+            let (session, address, copies) =
+                (SessionId(SERVERS + u64::from(server.0)), String::new(), Vec::new());
+            let joined = coordinator::Event::ServerJoined { session, server, address, copies };
+            self.queue.push(self.now, Happening::ToCoordinator(joined));
+        }
+        self.queue.push(
+            self.now,
+            Happening::ToCoordinator(coordinator::Event::WatcherJoined { session: OBSERVER }),
+        );
+        for rank in plan.cluster.worker_ids() {
+            self.queue.push(self.now + self.rng.below(300_000), Happening::Start(rank));
+        }
+    }
+
+    fn roll_back(&mut self, why: &str) {
+        let killed_worker =
+            self.killed_worker.take().unwrap_or_else(|| panic!("the run rolls back for no fault: {why}"));
+        let next = self.images.keys().next_back().map_or(1, |last| last + 1);
+        let (restore, start) = match &self.latest {
+            None => (Restore::from_the_beginning(RunState::default(), next), 0),
+            Some(Complete { number, state, .. }) => {
+                let images = &self.images[number];
+                let states = Vec::from_iter(images.values().map(|image| image.state.clone()));
+                (
+                    Restore::new(*number, state.clone(), &states, next),
+                    averaging::parse_state(&script_state(images)).0,
+                )
+            }
+        };
+        let saved = std::mem::replace(&mut self.notes.borrow_mut().saved, start);
+        assert!(
+            !killed_worker || start >= saved,
+            "a rollback to {start} loses the checkpoint of operation {saved}"
+        );
+        if start > 0 {
+            self.count("script restarts in the middle");
+        }
+        let (plan, lineage) = (self.config.plan.clone(), Lineage(self.coordinator.lineage().0 + 1));
+        self.coordinator = Coordinator::restored(plan, RUN, lineage, restore, Time(self.now));
+        self.results.clear();
+        self.begin_lineage();
+        // The launcher reports the ends of the old processes when the new ones may already be training.
+        for (control, Process { rank: worker, .. }) in std::mem::take(&mut self.processes) {
+            let (process, how) = (control.0 as u32, "it was restarted".into());
+            self.later(
+                600_000,
+                Happening::ToCoordinator(coordinator::Event::Exited {
+                    session: OBSERVER,
+                    worker,
+                    process,
+                    how,
+                }),
+            );
+        }
+    }
+
+    fn tick(&mut self) {
+        self.queue.push(self.now + TICK_US, Happening::Tick);
+        for shard in (0..self.shards.len() as u32).map(ShardId) {
+            self.serve(shard, shard::Event::Tick);
+        }
+        self.coordinate(coordinator::Event::Tick);
+    }
+
+    fn start(&mut self, rank: WorkerId) {
+        let (config, control, mailbox) =
+            (self.config, self.notes.borrow_mut().session(), Rc::<RefCell<_>>::default());
+        let (client, oracle) =
+            (Client::join(config, (rank, control), mailbox.clone(), self.notes.clone()), self.oracle.clone());
+        let script = Box::pin(async move {
+            match config.plan.is_averaging() {
+                true => averaging::run(client.await, &oracle).await,
+                false => pushing::run(client.await).await,
+            }
+        });
+        self.processes.insert(control, Process { rank, mailbox, script });
+        self.deliver(control, None);
+    }
+
+    /// Lets a script run until it waits again.
+    fn deliver(&mut self, control: SessionId, incoming: Option<Incoming>) {
+        let Some(Process { rank, mailbox, script }) = self.processes.get_mut(&control) else { return };
+        mailbox.borrow_mut().incoming.extend(incoming);
+        let has_ended = script.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready();
+        let (rank, is_training) = (*rank, mailbox.borrow().is_training);
+        let outgoing = std::mem::take(&mut mailbox.borrow_mut().outgoing);
+        let is_killed = is_training && self.kills > 0 && self.rng.below(60) == 0;
+        let sent =
+            if is_killed { self.rng.below(outgoing.len() as u64 + 1) as usize } else { outgoing.len() };
+        for outgoing in outgoing.into_iter().take(sent) {
+            match outgoing {
+                Outgoing::Control(event) => self.send(Channel::Up(control), Happening::ToCoordinator(event)),
+                Outgoing::Shard(shard, session, event) => self.request(control, shard, session, event),
+            }
+        }
+        if has_ended || is_killed {
+            self.processes.remove(&control);
+            self.lose(control);
+        }
+        if is_killed {
+            self.kill(rank);
+        }
+        if self.config.requests_checkpoints && self.rng.below(40) == 0 {
+            self.later(1000, Happening::ToCoordinator(coordinator::Event::Checkpoint { session: OBSERVER }));
+        }
+    }
+
+    fn lose(&mut self, session: SessionId) {
+        let lost = coordinator::Event::Lost { session, why: "its process has ended".into(), silent: false };
+        self.send(Channel::Up(session), Happening::ToCoordinator(lost));
+    }
+
+    /// A worker has been killed, and in an averaging run sometimes a server too.
+    fn kill(&mut self, rank: WorkerId) {
+        self.kills -= 1;
+        self.count("script workers killed");
+        self.notes.borrow_mut().has_killed = true;
+        if !self.config.plan.is_averaging() {
+            return self.later(500_000, Happening::Start(rank));
+        }
+        let kills_server = self.rng.below(3) == 0;
+        self.killed_worker = Some(!kills_server && self.killed_worker != Some(false));
+        if kills_server {
+            self.count("script servers killed");
+            let server = self.rng.below(self.config.plan.cluster.servers.into());
+            self.lose(SessionId(SERVERS + server));
+        }
+    }
+
+    /// Sends a request to a shard. One of a script may be duplicated, or break its stream.
+    fn request(
+        &mut self,
+        control: SessionId,
+        shard: ShardId,
+        session: SessionId,
+        event: shard::Event<Vec<f32>>,
+    ) {
+        self.owners.insert(session, control);
+        let shard::Event::Script(request) = &event else {
+            return self.send(Channel::Up(session), Happening::ToShard(shard, event));
+        };
+        let is_fetch = matches!(request.kind, shard::ScriptRequestKind::Fetch);
+        if !is_fetch && self.rng.below(1000) < self.config.duplicates {
+            self.count("script duplicates");
+            self.later(200_000, Happening::ToShard(shard, shard::Event::Script(request.clone())));
+        }
+        let breaks = self.rng.below(1000) < self.config.breaks;
+        if !breaks || self.rng.below(2) == 0 {
+            self.send(Channel::Up(session), Happening::ToShard(shard, event));
+        }
+        if breaks {
+            self.count("script streams broken");
+            self.send(Channel::Up(session), Happening::ToShard(shard, shard::Event::Closed { session }));
+            self.send(Channel::Down(session), Happening::ToWorker(control, Incoming::Broken(session)));
+        }
+    }
+
+    fn serve(&mut self, id: ShardId, event: shard::Event<Vec<f32>>) {
+        let begins_training =
+            matches!(event, shard::Event::Order(Order::Enter { stage }) if !stage.is_idle());
+        let (shard, mut effects) = (&mut self.shards[id.index()], Vec::new());
+        shard.handle(Time(self.now), event, &mut effects);
+        // A window of each worker's chunks and of results, in the world group and in every pair.
+        let (chunking, workers) = (self.config.chunking, u64::from(self.config.plan.cluster.workers));
+        let chunks = 2 * u64::from(chunking.window) * (workers + 1);
+        assert!(shard.call_bytes() <= chunks * (4 * chunking.elements as u64 + 200), "{id} holds too much");
+        if begins_training && !self.config.plan.is_averaging() {
+            let Image { slices, state, .. } = shard.image();
+            assert!(
+                slices.iter().all(|slice| slice.state.updates == 0),
+                "a training starts with a new optimizer"
+            );
+            assert!(
+                state.workers.is_sorted_by(|a, b| a.clock == b.clock),
+                "a training starts with equal clocks"
+            );
+        }
+        for effect in effects {
+            let report = match effect {
+                shard::Effect::Reply { session, reply } => {
+                    let happening =
+                        Happening::ToWorker(self.owners[&session], Incoming::Reply(session, reply));
+                    self.send(Channel::Down(session), happening);
+                    continue;
+                }
+                shard::Effect::Replicate => continue,
+                shard::Effect::Report(report) => report,
+                shard::Effect::Record(record) => {
+                    self.recorded_examples += if id == ShardId(0) { record.work } else { 0 };
+                    Report::Records(vec![record])
+                }
+                shard::Effect::Image { checkpoint, image } => {
+                    self.images.entry(checkpoint).or_default().insert(id, *image);
+                    let report = Report::Kept { checkpoint, part: Ok(String::new()) };
+                    let disk = pick(&mut self.rng, &[1000, 300_000]);
+                    self.later(
+                        disk,
+                        Happening::ToCoordinator(coordinator::Event::Report { shard: id, report }),
+                    );
+                    continue;
+                }
+                shard::Effect::Final { snapshot, partial } => {
+                    self.results.insert(id, snapshot.values().cloned().collect());
+                    Report::Final {
+                        version: snapshot.version,
+                        examples: snapshot.examples,
+                        partial,
+                        payload_bytes: 0,
+                    }
+                }
+            };
+            self.send(
+                Channel::Reports(id),
+                Happening::ToCoordinator(coordinator::Event::Report { shard: id, report }),
+            );
+        }
+    }
+
+    fn coordinate(&mut self, event: coordinator::Event) {
+        let mut effects = Vec::new();
+        self.coordinator.handle(Time(self.now), event, &mut effects);
+        for effect in effects {
+            match effect {
+                coordinator::Effect::Order { shard, order } => {
+                    self.send(Channel::Orders(shard), Happening::ToShard(shard, shard::Event::Order(order)));
+                }
+                coordinator::Effect::Send { session, body } => {
+                    let Some(&Process { rank: worker, .. }) = self.processes.get(&session) else { continue };
+                    let (lineage, incarnation) =
+                        (self.coordinator.lineage(), self.coordinator.incarnation(worker));
+                    let envelope = Envelope { run: RUN, lineage, worker, incarnation, ..Envelope::default() };
+                    self.send(
+                        Channel::Down(session),
+                        Happening::ToWorker(session, Incoming::Control(envelope, body)),
+                    );
+                }
+                coordinator::Effect::Closed { step, cohort } if self.config.plan.mode.name() == "fedavg" => {
+                    assert!(!cohort.is_empty(), "round {step} is abandoned");
+                }
+                coordinator::Effect::KeepCheckpoint(complete) => {
+                    self.check_checkpoint(&complete);
+                    self.later(20_000, Happening::Manifest(complete));
+                }
+                coordinator::Effect::RollBack { why, .. } => return self.roll_back(&why),
+                coordinator::Effect::Store => {
+                    self.check_result();
+                    self.later(1000, Happening::ToCoordinator(coordinator::Event::Stored(Ok(()))));
+                }
+                coordinator::Effect::End(stop) => {
+                    assert_eq!(stop, Stop::Completed);
+                    self.is_over = true;
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// The parameters in these slices of every shard.
+    fn join_slices(&self, shards: impl Iterator<Item = Vec<SliceValues>>) -> Vec<f32> {
+        let mut parameters = vec![0.0; self.config.tensors().iter().sum()];
+        for (shard, slices) in shards.enumerate() {
+            for (cut, slice) in self.cuts.of(shard).iter().zip(slices) {
+                parameters[cut.flat.clone()].copy_from_slice(&slice);
+            }
+        }
+        parameters
+    }
+
+    fn check_checkpoint(&self, Complete { number, state: run, .. }: &Complete) {
+        self.count("script checkpoints");
+        let images = &self.images[number];
+        let key = |image: &Image| (image.state.publication, image.state.stage, image.script.total);
+        assert!(images.values().is_sorted_by(|a, b| key(a) == key(b)), "checkpoint {number} is torn");
+        if !self.config.plan.is_averaging() {
+            return;
+        }
+        let expected = self.oracle.before(averaging::parse_state(&script_state(images)).0);
+        let slices =
+            images.values().map(|image| image.slices.iter().map(|slice| slice.values.clone()).collect());
+        assert_same(
+            &self.join_slices(slices),
+            &expected.parameters,
+            &format!("checkpoint {number} and its state"),
+        );
+        let counts = images.values().map(|image| (image.state.steps(), image.state.examples.0));
+        for found in counts.chain([(run.steps, run.examples.0)]) {
+            assert_eq!(
+                found,
+                (expected.steps, expected.examples),
+                "the steps and examples of checkpoint {number}"
+            );
+        }
+    }
+
+    fn check_result(&self) {
+        let parameters = self.join_slices(self.results.values().cloned());
+        if !self.config.plan.is_averaging() {
+            let notes = self.notes.borrow();
+            let fetched = notes.results.get(&(self.config.lengths.len() - 1));
+            assert!(fetched.is_some() || notes.has_killed, "the run ends before its last training");
+            return fetched
+                .into_iter()
+                .for_each(|fetched| assert_same(&parameters, fetched, "the final model"));
+        }
+        let (expected, status) =
+            (self.oracle.before(self.oracle.operations.len()), self.coordinator.status());
+        assert_same(&parameters, &expected.parameters, "the final model");
+        assert_eq!(
+            (status.steps, status.examples.0),
+            (expected.steps, expected.examples),
+            "the final status"
+        );
+        assert_eq!(self.recorded_examples, expected.examples, "the examples in the records");
+    }
+}
+
+fn script_state(images: &BTreeMap<ShardId, Image>) -> Vec<u8> {
+    images.values().flat_map(|image| image.script.part.iter().copied()).collect()
+}

@@ -1,0 +1,135 @@
+//! Encodes the gradients of reduces, with error feedback if the codec is biased (Karimireddy et al. 2019).
+
+use windlass_common::blob::bytes_of_floats;
+use windlass_common::codec::{Chosen, Codec, Rounding, Scratch};
+use windlass_common::ids::WorkerId;
+use windlass_common::rng::Purpose;
+
+use super::cutting::Span;
+
+/// The codec state of one worker's gradient reduces.
+#[derive(Clone, Debug)]
+pub struct Compressor {
+    codec: Codec,
+    seed: u64,
+    worker: WorkerId,
+    /// The gradients encoded so far, which keys stochastic rounding.
+    calls: u64,
+    /// The lengths of the tensors that the residual belongs to.
+    lengths: Vec<usize>,
+    residual: Vec<f32>,
+    /// Of the call in progress: its tensors' lengths, the gradient plus the residual, and the next residual.
+    next_lengths: Vec<usize>,
+    sum: Vec<f32>,
+    next_residual: Vec<f32>,
+    chosen: Vec<Chosen>,
+    scratch: Scratch,
+}
+
+impl Compressor {
+    /// The state of a worker that has sent no gradient yet.
+    pub fn new(codec: Codec, seed: u64, worker: WorkerId) -> Self {
+        let (lengths, residual, next_lengths, sum, next_residual, chosen, scratch) = Default::default();
+        Self {
+            codec,
+            seed,
+            worker,
+            calls: 0,
+            lengths,
+            residual,
+            next_lengths,
+            sum,
+            next_residual,
+            chosen,
+            scratch,
+        }
+    }
+
+    /// Everything that later calls depend on. Empty if the codec has no state.
+    ///
+    /// The layout is the number of calls, the number of tensors and their lengths as u64, and then the residual as f32.
+    pub fn save(&self) -> Vec<u8> {
+        if !self.codec.is_biased() && self.codec != (Codec::Int8 { rounding: Rounding::Stochastic }) {
+            return Vec::new();
+        }
+        let lengths = self.lengths.iter().map(|&len| len as u64);
+        let numbers = [self.calls, self.lengths.len() as u64].into_iter().chain(lengths);
+        let mut bytes = Vec::from_iter(numbers.flat_map(u64::to_le_bytes));
+        bytes.extend_from_slice(bytes_of_floats(&self.residual));
+        bytes
+    }
+
+    /// Restores what [`save`](Self::save) returned. Empty bytes reset the state.
+    ///
+    /// # Errors
+    /// If the bytes are not a saved state. Then nothing changes.
+    pub fn restore(&mut self, bytes: &[u8]) -> Result<(), String> {
+        let parsed = if bytes.is_empty() { Some(Default::default()) } else { parse(bytes) };
+        (self.calls, self.lengths, self.residual) = parsed.ok_or("these bytes are not saved residuals")?;
+        Ok(())
+    }
+
+    /// Prepares the encoding of these tensors. Returns whether they are finite.
+    pub(super) fn prepare(&mut self, pieces: &[&[f32]]) -> bool {
+        let is_biased = self.codec.is_biased();
+        self.next_lengths = pieces.iter().map(|piece| piece.len()).collect();
+        if is_biased {
+            self.sum.clear();
+            pieces.iter().for_each(|piece| self.sum.extend_from_slice(piece));
+            if self.lengths == self.next_lengths {
+                self.sum.iter_mut().zip(&self.residual).for_each(|(sum, residual)| *sum += residual);
+            }
+            self.next_residual.resize(self.sum.len(), 0.0);
+        }
+        self.chosen.clear();
+        let mut start = 0;
+        for (variable, &piece) in (0..).zip(pieces) {
+            let tensor = if is_biased { &self.sum[start..start + piece.len()] } else { piece };
+            // Without an early exit the loop is vectorized.
+            if !tensor.iter().fold(true, |is_finite, element| is_finite & element.is_finite()) {
+                return false;
+            }
+            let purpose = Purpose::PushRounding { source: self.worker.0, variable, step: self.calls };
+            self.chosen.push(match tensor {
+                [] => Chosen::F32,
+                _ => self.codec.prepare(tensor, self.seed, purpose, &mut self.scratch),
+            });
+            start += piece.len();
+        }
+        true
+    }
+
+    /// Appends the encoding of a span of a prepared tensor. Encoding it again gives the same bytes.
+    pub(super) fn encode(&mut self, span: &Span, piece: &[f32], payload: &mut Vec<u8>) {
+        let (chosen, start) = (self.chosen[span.piece], span.range.start as u64);
+        if self.codec.is_biased() {
+            let residual = &mut self.next_residual[span.flat()];
+            chosen.encode_with_residual(start, &self.sum[span.flat()], residual, payload);
+        } else {
+            chosen.encode(start, &piece[span.range.clone()], payload);
+        }
+    }
+
+    /// Ends a call. Only a gradient that has counted changes the state.
+    pub(super) fn finish(&mut self, has_counted: bool) {
+        if !has_counted {
+            return;
+        }
+        self.calls += 1;
+        if self.codec.is_biased() {
+            std::mem::swap(&mut self.residual, &mut self.next_residual);
+            std::mem::swap(&mut self.lengths, &mut self.next_lengths);
+        }
+    }
+}
+
+fn parse(bytes: &[u8]) -> Option<(u64, Vec<usize>, Vec<f32>)> {
+    let (calls, rest) = bytes.split_first_chunk()?;
+    let (tensors, rest) = rest.split_first_chunk()?;
+    let (lengths, rest) = rest.split_at_checked((u64::from_le_bytes(*tensors) as usize).checked_mul(8)?)?;
+    let lengths = Vec::from_iter(lengths.as_chunks().0.iter().map(|len| u64::from_le_bytes(*len) as usize));
+    let elements = lengths.iter().try_fold(0_usize, |sum, &len| sum.checked_add(len))?;
+    let residual = rest.as_chunks().0.iter().map(|element| f32::from_le_bytes(*element));
+    (elements.checked_mul(4)? == rest.len())
+        .then(|| (u64::from_le_bytes(*calls), lengths, residual.collect()))
+}

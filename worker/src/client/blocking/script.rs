@@ -1,0 +1,162 @@
+//! The requests of a user's script, for threads that compute.
+
+use std::sync::Arc;
+
+use windlass_common::ids::WorkerId;
+use windlass_common::wire::{self, WorkerReport};
+use windlass_worker_core::collective::{Gathered, Reduce};
+
+use super::{BlockingClient, here};
+use crate::client::error::ClientError;
+use crate::client::group::Group;
+use crate::client::io_driver::IoDriver;
+use crate::client::run_watch::RunWatch;
+
+impl BlockingClient {
+    /// As [`Client::watch`](crate::client::Client::watch).
+    pub fn watch(&self) -> &Arc<RunWatch> {
+        &self.watch
+    }
+
+    /// As [`Client::group`](crate::client::Client::group). The handle can be moved to another thread.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn group(&mut self, group: wire::Group) -> Result<BlockingGroup, ClientError> {
+        Ok(BlockingGroup { group: self.client()?.group(group)?, driver: Arc::clone(&self.driver) })
+    }
+
+    /// As [`Client::reduce`](crate::client::Client::reduce).
+    ///
+    /// # Errors
+    /// As there.
+    pub fn reduce(&mut self, input: Reduce<'_>, out: &mut [f32], tag: &str) -> Result<Gathered, ClientError> {
+        let inner = here(&mut self.place, &self.driver)?;
+        self.driver.drive(inner.interrupted.or(inner.client.reduce(input, out, tag)))
+    }
+
+    /// As [`Client::gather`](crate::client::Client::gather).
+    ///
+    /// # Errors
+    /// As there.
+    pub fn gather(
+        &mut self,
+        bytes: &[u8],
+        receivers: Option<&[WorkerId]>,
+        tag: &str,
+    ) -> Result<Gathered, ClientError> {
+        let inner = here(&mut self.place, &self.driver)?;
+        self.driver.drive(inner.interrupted.or(inner.client.gather(bytes, receivers, tag)))
+    }
+
+    /// As [`Client::residuals`](crate::client::Client::residuals).
+    ///
+    /// # Errors
+    /// If the client can no longer be used.
+    pub fn residuals(&mut self) -> Result<Vec<u8>, ClientError> {
+        let inner = here(&mut self.place, &self.driver)?;
+        Ok(self.driver.drive(inner.client.residuals()))
+    }
+
+    /// As [`Client::restore_residuals`](crate::client::Client::restore_residuals).
+    ///
+    /// # Errors
+    /// As there.
+    pub fn restore_residuals(&mut self, bytes: &[u8]) -> Result<(), ClientError> {
+        let inner = here(&mut self.place, &self.driver)?;
+        self.driver.drive(inner.client.restore_residuals(bytes))
+    }
+
+    /// As [`Client::publish`](crate::client::Client::publish).
+    ///
+    /// # Errors
+    /// As there.
+    pub fn publish(&mut self, values: &[f32], state: Option<&[u8]>) -> Result<(), ClientError> {
+        let inner = here(&mut self.place, &self.driver)?;
+        self.driver.drive(inner.interrupted.or(inner.client.publish(values, state)))
+    }
+
+    /// As [`Client::fetch`](crate::client::Client::fetch).
+    ///
+    /// # Errors
+    /// As there.
+    pub fn fetch(&mut self, values: &mut [f32]) -> Result<Vec<u8>, ClientError> {
+        let inner = here(&mut self.place, &self.driver)?;
+        self.driver.drive(inner.interrupted.or(inner.client.fetch(values)))
+    }
+
+    /// As [`Client::finish_training`](crate::client::Client::finish_training).
+    ///
+    /// # Errors
+    /// As there.
+    pub fn finish_training(&mut self, index: u32, report: WorkerReport) -> Result<(), ClientError> {
+        let inner = here(&mut self.place, &self.driver)?;
+        self.driver.drive(inner.interrupted.or(inner.client.finish_training(index, report)))
+    }
+
+    /// As [`Client::begin_training`](crate::client::Client::begin_training).
+    ///
+    /// # Errors
+    /// As there.
+    pub fn begin_training(&mut self, index: u32, report: WorkerReport) -> Result<(), ClientError> {
+        let inner = here(&mut self.place, &self.driver)?;
+        self.driver.drive(inner.interrupted.or(inner.client.begin_training(index, report)))
+    }
+
+    /// As [`Client::post`](crate::client::Client::post).
+    ///
+    /// # Errors
+    /// As there.
+    pub fn post(&mut self, key: &str, value: &[u8]) -> Result<Vec<Option<Vec<u8>>>, ClientError> {
+        let inner = here(&mut self.place, &self.driver)?;
+        self.driver.drive(inner.interrupted.or(inner.client.post(key, value)))
+    }
+
+    /// As [`Client::set_rate`](crate::client::Client::set_rate).
+    ///
+    /// # Errors
+    /// If the client can no longer be used.
+    pub fn set_rate(&mut self, rate: Option<f32>) -> Result<(), ClientError> {
+        self.client().map(|client| client.set_rate(rate))
+    }
+}
+
+/// A [`Group`] whose methods wait. Its calls end when the run ends or its client is closed.
+#[derive(Debug)]
+pub struct BlockingGroup {
+    group: Group,
+    // Dropped last, because the group's streams belong to its runtime.
+    driver: Arc<IoDriver>,
+}
+
+impl BlockingGroup {
+    /// As [`Group::reduce`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn reduce(&mut self, input: Reduce<'_>, out: &mut [f32], tag: &str) -> Result<Gathered, ClientError> {
+        self.check_process()?;
+        self.driver.drive(self.group.reduce(input, out, tag))
+    }
+
+    /// As [`Group::gather`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn gather(
+        &mut self,
+        bytes: &[u8],
+        receivers: Option<&[WorkerId]>,
+        tag: &str,
+    ) -> Result<Gathered, ClientError> {
+        self.check_process()?;
+        self.driver.drive(self.group.gather(bytes, receivers, tag))
+    }
+
+    fn check_process(&self) -> Result<(), ClientError> {
+        match self.driver.is_forked() {
+            true => Err(ClientError::Forked { process: self.driver.process }),
+            false => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! Carries the collective calls of one group of workers to the shards and back.
+
+use std::sync::Arc;
+
+use futures_util::future::{try_join, try_join_all};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use windlass_common::ids::{ShardId, Step, WorkerId};
+use windlass_common::plan::Plan;
+use windlass_common::wire::{
+    self, Body, CHUNK_BYTES_MAX, CallId, NOTE_BYTES_MAX, TAG_BYTES_MAX, WEIGHT_RANGE,
+};
+use windlass_worker_core::collective::{Chunking, Collective, Compressor, Context, Gathered, Reduce};
+
+use super::control_stream::brief;
+use super::error::ClientError;
+use super::route::{CallStream, Route};
+use super::run_watch::RunWatch;
+use super::timing::HeldTime;
+
+/// A worker's handle to a group, made by [`Client::group`](super::Client::group).
+///
+/// A group has its own streams and sequence numbers, so calls of different groups can run concurrently. All members
+/// must make the group's calls in the same order. If the worker rejoins the run, its groups fail from then on.
+#[derive(Debug)]
+pub struct Group {
+    pub(super) calls: Calls,
+    pub(super) compressor: Compressor,
+}
+
+/// The calls of a group.
+#[derive(Debug)]
+pub(super) struct Calls {
+    pub(super) group: wire::Group,
+    route: Arc<Route>,
+    watch: Arc<RunWatch>,
+    chunking: Chunking,
+    next: CallId,
+    /// The step that the worker is at.
+    pub(super) step: Step,
+    /// The streams of earlier calls, by shard. A call takes them, and puts back only those that end cleanly.
+    streams: Vec<Option<CallStream>>,
+}
+
+impl Group {
+    pub(super) fn new(group: wire::Group, plan: &Plan, route: Arc<Route>, watch: Arc<RunWatch>) -> Self {
+        let compressor = Compressor::new(plan.codecs.push, plan.seed, route.envelope.worker);
+        let (chunking, next) = (Chunking::new(plan.cluster.shards_per_server), CallId::default());
+        let calls = Calls { group, route, watch, chunking, next, step: Step(0), streams: Vec::new() };
+        Self { calls, compressor }
+    }
+
+    /// Writes the weighted mean of the members' elements to `out`, summed in order of rank, and returns their notes.
+    /// `tag` says what the caller is doing, as a phrase that completes "worker 1 is ...".
+    ///
+    /// # Errors
+    /// If the input breaks a limit, the members' calls differ, a member has left, or the run has ended.
+    pub async fn reduce(
+        &mut self,
+        input: Reduce<'_>,
+        out: &mut [f32],
+        tag: &str,
+    ) -> Result<Gathered, ClientError> {
+        let context = self.calls.begin_reduce(&input, out.len(), tag)?;
+        let mut call = Collective::reduce(context, input, out, &mut self.compressor);
+        self.calls.run(&mut call).await.map_err(|error| self.calls.watch.explain(error))?;
+        Ok(call.finish())
+    }
+
+    /// Sends every member's bytes to the receivers; `None` is all members. In a group of two, this is a
+    /// point-to-point message.
+    ///
+    /// # Errors
+    /// As [`reduce`](Self::reduce).
+    pub async fn gather(
+        &mut self,
+        bytes: &[u8],
+        receivers: Option<&[WorkerId]>,
+        tag: &str,
+    ) -> Result<Gathered, ClientError> {
+        let mut call = self.calls.begin_gather(bytes, receivers, tag)?;
+        self.calls.run(&mut call).await.map_err(|error| self.calls.watch.explain(error))?;
+        Ok(call.finish())
+    }
+}
+
+impl Calls {
+    /// Continues over the connections of a new incarnation.
+    pub(super) fn reroute(&mut self, route: Arc<Route>) {
+        (self.route, self.streams) = (route, Vec::new());
+    }
+
+    /// Checks a reduce, and gives it the next sequence number.
+    pub(super) fn begin_reduce(
+        &mut self,
+        input: &Reduce<'_>,
+        out: usize,
+        tag: &str,
+    ) -> Result<Context, ClientError> {
+        let elements: usize = input.pieces.iter().map(|piece| piece.len()).sum();
+        if elements != out {
+            return Err(ClientError::invalid(format!(
+                "the pieces have {elements} elements, but the output has {out}"
+            )));
+        }
+        if input.weight != 0.0 && !WEIGHT_RANGE.contains(&input.weight) {
+            let weight = input.weight;
+            return Err(ClientError::invalid(format!(
+                "the weight is {weight}, but it must be 0 or from 1e-30 to 1e30"
+            )));
+        }
+        ClientError::check_length("the note", input.note.len(), NOTE_BYTES_MAX)?;
+        self.begin(tag)
+    }
+
+    /// Checks a gather, and gives it the next sequence number.
+    pub(super) fn begin_gather<'a>(
+        &mut self,
+        bytes: &'a [u8],
+        receivers: Option<&[WorkerId]>,
+        tag: &str,
+    ) -> Result<Collective<'a>, ClientError> {
+        let mut receivers = receivers.map(<[WorkerId]>::to_vec);
+        if let Some(receivers) = &mut receivers {
+            receivers.sort_unstable();
+            receivers.dedup();
+            if let Some(stranger) = receivers.iter().find(|worker| !self.group.members.contains(worker)) {
+                return Err(ClientError::invalid(format!(
+                    "the receiver {stranger} is not a member of the group"
+                )));
+            }
+        }
+        let receivers = receivers.filter(|receivers| *receivers != self.group.members);
+        Ok(Collective::gather(self.begin(tag)?, bytes, receivers))
+    }
+
+    fn begin(&mut self, tag: &str) -> Result<Context, ClientError> {
+        ClientError::check_length("the tag", tag.len(), TAG_BYTES_MAX)?;
+        let stage = self.watch.stage();
+        let id = if self.next.stage == stage { self.next } else { CallId { stage, sequence: 0 } };
+        self.next = CallId { sequence: id.sequence + 1, ..id };
+        Ok(Context {
+            group: self.group.clone(),
+            id,
+            tag: tag.to_owned(),
+            step: self.step,
+            shards: self.route.shards(),
+            codecs: self.route.codecs,
+            chunking: self.chunking,
+        })
+    }
+
+    /// Exchanges all chunks of a call. Returns how long the first one waited for the other members.
+    pub(super) async fn run(&mut self, call: &mut Collective<'_>) -> Result<HeldTime, ClientError> {
+        let (route, mut streams) = (&*self.route, std::mem::take(&mut self.streams));
+        streams.resize_with(route.shards() as usize, || None);
+        let held = Mutex::new(HeldTime::default());
+        // A long gather takes two turns, since only the result of its first chunk says how many follow.
+        while !call.is_done() {
+            let (end, call) = (call.chunks(), Mutex::new(&mut *call));
+            let exchange = Exchange { route, call: &call, end, held: &held };
+            let awaited = (0..).map(ShardId).zip(&mut streams).filter(|(shard, _)| exchange.awaits(*shard));
+            let exchanges =
+                Vec::from_iter(awaited.map(|(shard, stream)| exchange.with_retries(shard, stream)));
+            route.unless_ended(try_join_all(exchanges)).await?;
+        }
+        self.streams = streams;
+        Ok(held.into_inner())
+    }
+}
+
+/// The exchange of a call's chunks before `end`.
+struct Exchange<'a, 'b, 'c> {
+    route: &'a Route,
+    call: &'a Mutex<&'b mut Collective<'c>>,
+    end: u32,
+    held: &'a Mutex<HeldTime>,
+}
+
+impl Exchange<'_, '_, '_> {
+    fn awaits(&self, shard: ShardId) -> bool {
+        self.call.lock().awaits(shard, self.end)
+    }
+
+    async fn with_retries(&self, shard: ShardId, kept: &mut Option<CallStream>) -> Result<(), ClientError> {
+        let mut retries = 0;
+        loop {
+            let attempt = async {
+                let mut stream = match kept.take() {
+                    Some(stream) => stream,
+                    None => self.route.open(shard, true).await?,
+                };
+                self.on_stream(shard, &mut stream).await?;
+                *kept = Some(stream);
+                Ok(())
+            };
+            let Err(error) = attempt.await else { return Ok(()) };
+            self.route.before_retry(error, &mut retries).await?;
+            self.call.lock().resend(shard);
+        }
+    }
+
+    /// Sends chunks while their results arrive, so that both directions of the link are busy.
+    async fn on_stream(&self, shard: ShardId, stream: &mut CallStream) -> Result<(), ClientError> {
+        let (CallStream { requests, replies }, answered) = (stream, Notify::new());
+        let receiving = async {
+            let mut payload = Vec::new();
+            while self.awaits(shard) {
+                let result = match replies.next().await? {
+                    Body::ChunkResult(result) => result,
+                    Body::CallFailed { reason, .. } => return Err(ClientError::Rejected(reason)),
+                    other => return Err(ClientError::protocol(shard, brief(&other))),
+                };
+                if result.payload_bytes() > u64::from(CHUNK_BYTES_MAX) * (1 + result.opaque.len() as u64) {
+                    return Err(ClientError::protocol(shard, "the result of a chunk is too long"));
+                }
+                if result.index == 0 {
+                    *self.held.lock() = HeldTime::of(result.held_us);
+                }
+                payload.resize(result.payload_bytes() as usize, 0);
+                replies.payload(&mut payload).await?;
+                self.call
+                    .lock()
+                    .accept(&result, &payload)
+                    .map_err(|what| ClientError::protocol(shard, what))?;
+                self.route.moved();
+                answered.notify_one();
+            }
+            Ok(())
+        };
+        let sending = async {
+            while self.awaits(shard) {
+                let next = self.call.lock().next_chunk(shard, self.end);
+                match next {
+                    Some((chunk, payload)) => {
+                        requests.send(Body::Chunk(Box::new(chunk)), Some(payload.into())).await?
+                    }
+                    None => answered.notified().await,
+                }
+            }
+            Ok(())
+        };
+        try_join(receiving, sending).await.map(drop)
+    }
+}

@@ -1,0 +1,230 @@
+//! Opens streams for calls to the shards, and reconnects to a server whose connection has broken.
+//!
+//! A broken connection to a server other than server 0 does not end a worker's incarnation, so a call is simply sent
+//! again. The shards recognize what they already have.
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use rkyv::util::AlignedVec;
+use tokio::sync::Mutex;
+use tokio::time::{sleep, timeout};
+use windlass_common::ids::{ServerId, ShardId};
+use windlass_common::plan::Codecs;
+use windlass_common::wire::{Body, Envelope};
+use windlass_transport::{Connection, ConnectionLost, Endpoint, FrameReceiver, FrameSender, Priority, Role};
+
+use super::control_stream::{COORDINATOR, ControlStream, SessionEnd, next, open_stream};
+use super::error::ClientError;
+use super::timeouts::{REJOINS_MAX, WORD};
+
+/// The pause before the first retry. It grows with each one.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// A shard is not silent while its connection has carried this many bytes, since the request or the reply may still be
+/// on a slow link. Heartbeats and keep-alives stay well below it.
+const TRANSFER_BYTES_MIN: u64 = 256 << 10;
+
+/// The way to every shard, for one incarnation of a worker.
+#[derive(Debug)]
+pub(super) struct Route {
+    pub(super) envelope: Envelope,
+    pub(super) codecs: Codecs,
+    endpoint: Endpoint,
+    /// The address of each server, and the connection to it.
+    servers: BTreeMap<ServerId, (String, Mutex<Connection>)>,
+    primaries: Vec<ServerId>,
+    end: SessionEnd,
+    connect_within: Duration,
+    silence: Duration,
+    /// Counts the pieces of transfers, so that a long one does not look like a stall.
+    progress: Arc<AtomicU64>,
+}
+
+/// A stream for calls to one shard.
+#[derive(Debug)]
+pub(super) struct CallStream {
+    pub(super) requests: Requests,
+    pub(super) replies: Replies,
+}
+
+/// The direction to the shard.
+#[derive(Debug)]
+pub(super) struct Requests {
+    shard: ShardId,
+    envelope: Envelope,
+    sender: FrameSender,
+    buffer: AlignedVec<16>,
+}
+
+/// The direction from the shard.
+#[derive(Debug)]
+pub(super) struct Replies {
+    shard: ShardId,
+    connection: Connection,
+    receiver: FrameReceiver,
+    buffer: AlignedVec<16>,
+    silence: Duration,
+}
+
+impl Route {
+    pub(super) fn new(
+        endpoint: &Endpoint,
+        session: &ControlStream,
+        connections: &[Connection],
+        connect_within: Duration,
+        progress: &Arc<AtomicU64>,
+    ) -> Arc<Self> {
+        let server = |connection: &Connection| {
+            let Role::Server(id) = connection.peer() else { return None };
+            let address = session.welcome.servers.get(id.index()).cloned().unwrap_or_default();
+            Some((id, (address, Mutex::new(connection.clone()))))
+        };
+        Arc::new(Self {
+            envelope: session.envelope,
+            codecs: session.plan.codecs,
+            endpoint: endpoint.clone(),
+            servers: connections.iter().filter_map(server).collect(),
+            primaries: (0..session.plan.cluster.shards())
+                .map(|shard| session.primary(ShardId(shard)))
+                .collect(),
+            end: session.end(),
+            connect_within,
+            silence: session.patience.silence,
+            progress: Arc::clone(progress),
+        })
+    }
+
+    pub(super) fn shards(&self) -> u32 {
+        self.primaries.len() as u32
+    }
+
+    /// Notes that a piece of a transfer has moved.
+    pub(super) fn moved(&self) {
+        self.progress.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Opens a stream. The payloads of a stream that is not metered do not count as training traffic.
+    pub(super) async fn open(&self, shard: ShardId, is_metered: bool) -> Result<CallStream, ClientError> {
+        let connection = self.connection(self.primaries[shard.index()]).await?;
+        let (mut sender, mut receiver) =
+            open_stream(&connection, Priority::Normal, shard, self.silence).await?;
+        sender.set_metered(is_metered);
+        receiver.set_metered(is_metered);
+        let mut requests = Requests { shard, envelope: self.envelope, sender, buffer: AlignedVec::new() };
+        requests.send(Body::OpenCalls { shard }, None).await?;
+        let replies =
+            Replies { shard, connection, receiver, buffer: AlignedVec::new(), silence: self.silence };
+        Ok(CallStream { requests, replies })
+    }
+
+    async fn connection(&self, server: ServerId) -> Result<Connection, ClientError> {
+        let (address, connection) = &self.servers[&server];
+        let mut connection = connection.lock().await;
+        // The control stream has ended with the connection to server 0, and the incarnation with it.
+        if connection.is_closed() && server != ServerId(0) {
+            *connection =
+                self.endpoint.connect_to(address, Role::Server(server), self.connect_within).await?;
+        }
+        Ok(connection.clone())
+    }
+
+    /// Pauses before a request is sent again, or returns its error if that would not help.
+    pub(super) async fn before_retry(
+        &self,
+        error: ClientError,
+        retries: &mut u32,
+    ) -> Result<(), ClientError> {
+        if !error.is_passing() || *retries == REJOINS_MAX {
+            return Err(error);
+        }
+        tracing::debug!(%error, "sending a request again");
+        *retries += 1;
+        sleep(RETRY_PAUSE * *retries).await;
+        Ok(())
+    }
+
+    /// Waits for requests to shards, unless the coordinator ends this incarnation first.
+    pub(super) async fn unless_ended<T>(
+        &self,
+        requests: impl Future<Output = Result<T, ClientError>>,
+    ) -> Result<T, ClientError> {
+        let error = tokio::select! {
+            biased;
+            result = requests => match result {
+                Err(error) if error.is_unheard() || error.is_cut_off() => error,
+                result => return result,
+            },
+            why = self.end.wait() => return Err(why),
+        };
+        // The coordinator is about to give the reason.
+        Err(match timeout(WORD, self.end.wait()).await {
+            Ok(why) => why,
+            Err(_) if error.is_unheard() => ClientError::lost(COORDINATOR, ConnectionLost::Silent),
+            Err(_) => error,
+        })
+    }
+}
+
+impl Requests {
+    pub(super) async fn send(&mut self, body: Body, payload: Option<Bytes>) -> Result<(), ClientError> {
+        self.encode(body)?;
+        self.sender.send(&self.buffer, payload).await.map_err(|error| ClientError::lost(self.shard, error))
+    }
+
+    /// Sends a frame whose payload is copied piece by piece, as the stream takes it.
+    pub(super) async fn send_in_pieces(
+        &mut self,
+        body: Body,
+        pieces: impl Iterator<Item = &[u8]>,
+    ) -> Result<(), ClientError> {
+        self.encode(body)?;
+        let lost = |error| ClientError::lost(self.shard, error);
+        self.sender.begin(&self.buffer, []).await.map_err(lost)?;
+        for piece in pieces {
+            self.sender.chunk(Bytes::copy_from_slice(piece)).await.map_err(lost)?;
+        }
+        self.sender.end().map_err(lost)
+    }
+
+    fn encode(&mut self, body: Body) -> Result<(), ClientError> {
+        let header = self.envelope.header(body);
+        header.encode(&mut self.buffer).map_err(|error| ClientError::wire("this process", &error))
+    }
+}
+
+impl Replies {
+    /// The next reply that is more than a sign of life. A rejection is an error.
+    pub(super) async fn next(&mut self) -> Result<Body, ClientError> {
+        let mut carried = None;
+        loop {
+            // Reading a connection's statistics takes a lock, so the first part of the timeout does without.
+            let within = if carried.is_none() { self.silence / 10 } else { self.silence - self.silence / 10 };
+            match next(&mut self.receiver, &mut self.buffer, self.shard, within)
+                .await
+                .map(|header| header.body)
+            {
+                Ok(Body::Alive) => carried = None,
+                Ok(Body::Rejected { reason, .. } | Body::Refused(reason)) => {
+                    return Err(ClientError::Rejected(reason));
+                }
+                Err(ClientError::Silent { .. }) => {
+                    let meter = self.connection.stats();
+                    let now = meter.wire_sent + meter.wire_received;
+                    if carried.replace(now).is_some_and(|before| now - before < TRANSFER_BYTES_MIN) {
+                        return Err(ClientError::silent(self.shard, self.silence));
+                    }
+                }
+                other => return other,
+            }
+        }
+    }
+
+    /// Reads the next bytes of a reply's payload.
+    pub(super) async fn payload(&mut self, into: &mut [u8]) -> Result<(), ClientError> {
+        self.receiver.payload(into).await.map_err(|error| ClientError::lost(self.shard, error))
+    }
+}

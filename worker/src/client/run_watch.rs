@@ -1,0 +1,74 @@
+//! Holds what the coordinator has said about the run, where any thread can read it without the client.
+
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
+use windlass_common::ids::Stage;
+
+use super::error::ClientError;
+
+/// How a client's part in a run has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Departure {
+    /// The run has ended, or the client has left it.
+    Ended,
+    /// The run has rolled back, and needs a new process in place of this one.
+    RolledBack,
+}
+
+/// What a client knows of its run, across all its connections.
+#[derive(Debug, Default)]
+pub struct RunWatch {
+    /// Whether the run is about to end, after a last checkpoint.
+    pub(super) is_ending: AtomicBool,
+    pub(super) is_stopping: AtomicBool,
+    /// Whether this is a worker of an averaging run, which never rejoins.
+    pub(super) is_averaging: AtomicBool,
+    stage: AtomicU32,
+    departure: Mutex<Option<Departure>>,
+    departed: Condvar,
+}
+
+impl RunWatch {
+    /// Whether an observer has asked the workers to stop training and finish normally.
+    pub fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Relaxed)
+    }
+
+    /// The stage of the run, as of this worker's join or its last barrier.
+    pub fn stage(&self) -> Stage {
+        Stage(self.stage.load(Ordering::Relaxed))
+    }
+
+    /// Waits at most `within` for the client's part in the run to end.
+    pub fn wait(&self, within: Duration) -> Option<Departure> {
+        let mut departure = self.departure.lock();
+        self.departed.wait_while_for(&mut departure, |departure| departure.is_none(), within);
+        *departure
+    }
+
+    /// Replaces an error by [`ClientError::RolledBack`] if it means that this process has to be restarted. In an
+    /// averaging run that is true of every lost connection, unless the run has ended.
+    pub fn explain(&self, error: ClientError) -> ClientError {
+        let is_cut_off = error.is_cut_off();
+        if is_cut_off && self.is_averaging.load(Ordering::Relaxed) {
+            self.depart(Departure::RolledBack);
+        }
+        if is_cut_off && self.has_rolled_back() { ClientError::RolledBack } else { error }
+    }
+
+    pub(super) fn has_rolled_back(&self) -> bool {
+        *self.departure.lock() == Some(Departure::RolledBack)
+    }
+
+    pub(super) fn set_stage(&self, stage: Stage) {
+        self.stage.store(stage.0, Ordering::Relaxed);
+    }
+
+    /// Records the departure, unless there has been one.
+    pub(super) fn depart(&self, departure: Departure) {
+        self.departure.lock().get_or_insert(departure);
+        self.departed.notify_all();
+    }
+}

@@ -1,0 +1,248 @@
+//! The requests of a worker that runs a user's script: collectives, publications, barriers and posts.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use windlass_common::ids::{ClientId, GroupId, Stage, WorkerId};
+use windlass_common::wire::{
+    self, Answer, POST_KEY_BYTES_MAX, POST_VALUE_BYTES_MAX, Question, STATE_BYTES_MAX, WorkerReport,
+};
+use windlass_worker_core::Feedback;
+use windlass_worker_core::collective::{Collective, Compressor, Gathered, Reduce};
+
+use super::control_stream::COORDINATOR;
+use super::error::ClientError;
+use super::group::Group;
+use super::run_watch::RunWatch;
+use super::timeline::Exchanged;
+use super::timeouts::REJOINS_MAX;
+use super::{Client, transfer};
+
+impl Client {
+    /// What this client knows of its run, for other threads.
+    pub fn watch(&self) -> &Arc<RunWatch> {
+        &self.watch
+    }
+
+    /// A handle to a group of workers, whose calls are independent of this client's and of other groups'. Every
+    /// member must describe the group alike, and make one handle for it.
+    ///
+    /// # Errors
+    /// If the id is that of the world group, or the members are not distinct workers that include this one.
+    pub fn group(&self, mut group: wire::Group) -> Result<Group, ClientError> {
+        group.members.sort_unstable();
+        let is_planned = |worker: &WorkerId| worker.0 < self.plan().cluster.workers_max();
+        let is_valid = group.members.is_sorted_by(|a, b| a < b) && group.members.iter().all(is_planned);
+        if group.id == GroupId::WORLD || !is_valid || !group.members.contains(&self.worker()) {
+            let reason = "a group needs an id above 0, and distinct workers of the run that include this one";
+            return Err(ClientError::invalid(reason));
+        }
+        Ok(Group::new(group, self.plan(), Arc::clone(&self.route), Arc::clone(&self.watch)))
+    }
+
+    /// As [`Group::reduce`], in the group of all workers. The call completes without those that have finished
+    /// training.
+    ///
+    /// # Errors
+    /// As [`Group::reduce`], and [`ClientError::RolledBack`].
+    pub async fn reduce(
+        &mut self,
+        input: Reduce<'_>,
+        out: &mut [f32],
+        tag: &str,
+    ) -> Result<Gathered, ClientError> {
+        let context = self.world.begin_reduce(&input, out.len(), tag)?;
+        let compressor = Arc::clone(&self.compressor);
+        let (mut compressor, begun) = (compressor.lock().await, Instant::now());
+        let call = Collective::reduce(context, input, out, &mut compressor);
+        self.times.encoding += begun.elapsed();
+        self.timeline.encoded(begun.elapsed());
+        self.call_world(call, input.work.map(|_| ClientId(self.worker().0))).await
+    }
+
+    /// As [`Group::gather`], in the group of all workers.
+    ///
+    /// # Errors
+    /// As [`reduce`](Self::reduce).
+    pub async fn gather(
+        &mut self,
+        bytes: &[u8],
+        receivers: Option<&[WorkerId]>,
+        tag: &str,
+    ) -> Result<Gathered, ClientError> {
+        let call = self.world.begin_gather(bytes, receivers, tag)?;
+        self.call_world(call, None).await
+    }
+
+    async fn call_world(
+        &mut self,
+        mut call: Collective<'_>,
+        pushed: Option<ClientId>,
+    ) -> Result<Gathered, ClientError> {
+        let (begun, mut rejoins) = (Instant::now(), 0);
+        self.timeline.begin(begun);
+        self.times.hold = loop {
+            match self.world.run(&mut call).await {
+                Ok(held) => break held,
+                Err(error) => self.recover(error, &mut rejoins).await?,
+            }
+            call.restart();
+        };
+        let gathered = call.finish();
+        if let Some(steps) = gathered.steps {
+            self.world.step = steps;
+            self.session.at(steps);
+        }
+        let next = gathered.steps.unwrap_or(self.core.step());
+        self.timeline.end(Instant::now(), Exchanged { pushed, held: self.times.hold.0, next });
+        if !self.watch.stage().is_idle() {
+            self.times.exchanged_since(begun, self.times.encoding);
+        }
+        Ok(gathered)
+    }
+
+    /// The codec state of [`reduce`](Self::reduce), for a checkpoint.
+    pub async fn residuals(&self) -> Vec<u8> {
+        self.compressor.lock().await.save()
+    }
+
+    /// Restores what [`residuals`](Self::residuals) returned.
+    ///
+    /// # Errors
+    /// If the bytes are something else.
+    pub async fn restore_residuals(&mut self, bytes: &[u8]) -> Result<(), ClientError> {
+        Compressor::restore(&mut *self.compressor.lock().await, bytes).map_err(ClientError::invalid)
+    }
+
+    /// Replaces the servers' parameters on all shards at once, bypassing their optimizer. With `state` it also
+    /// replaces the script's state, and in an averaging run it is then a restart point for checkpoints.
+    ///
+    /// # Errors
+    /// If `values` has the wrong length, or the run has ended or rolled back.
+    pub async fn publish(&mut self, values: &[f32], state: Option<&[u8]>) -> Result<(), ClientError> {
+        self.check_length(values)?;
+        ClientError::check_length("the state", state.map_or(0, <[u8]>::len), STATE_BYTES_MAX as usize)?;
+        let mut rejoins = 0;
+        loop {
+            self.uploads += 1;
+            let published = async {
+                let upload = self.uploads;
+                let counts = transfer::upload(&self.route, &self.cuts, upload, values, state).await?;
+                self.session.ask(Question::Publish { upload, has_state: state.is_some(), counts }).await
+            };
+            match published.await {
+                Ok(_) => break,
+                Err(error) => self.recover(error, &mut rejoins).await?,
+            }
+        }
+        self.core.invalidate();
+        Ok(())
+    }
+
+    /// Fetches the servers' current parameters in exact f32, and returns the script's state. It waits only for the
+    /// run to start, and has no effect on pulls.
+    ///
+    /// # Errors
+    /// As [`publish`](Self::publish).
+    pub async fn fetch(&mut self, values: &mut [f32]) -> Result<Vec<u8>, ClientError> {
+        self.check_length(values)?;
+        let mut rejoins = 0;
+        loop {
+            match transfer::fetch(&self.route, &self.cuts, values).await {
+                Err(error) => self.recover(error, &mut rejoins).await?,
+                state => return state,
+            }
+        }
+    }
+
+    /// Reports that this worker has finished its training with this index, and waits until all workers have. Steps,
+    /// rounds and collectives continue without it meanwhile. Afterward every push is applied, and the worker is idle:
+    /// no timeout runs against it, and if it exits it counts as having left with this report.
+    ///
+    /// It returns at once if the run has passed that training. An averaging run ignores the index.
+    ///
+    /// # Errors
+    /// If the run has not reached that training, or has ended or rolled back.
+    pub async fn finish_training(&mut self, index: u32, report: WorkerReport) -> Result<(), ClientError> {
+        let index = if self.plan().is_averaging() { self.watch.stage().training() } else { index };
+        self.pass(Stage::of_training(index), report).await
+    }
+
+    /// Waits until all workers begin the training with this index, which is at least 1. In a pushing run the servers'
+    /// optimizer and the residuals are reset, and the next request must be a pull.
+    ///
+    /// It returns at once if the run has reached that training. An averaging run ignores the index.
+    ///
+    /// # Errors
+    /// As [`finish_training`](Self::finish_training), and with fixed membership if a worker has left.
+    pub async fn begin_training(&mut self, index: u32, report: WorkerReport) -> Result<(), ClientError> {
+        let index = if self.plan().is_averaging() { self.watch.stage().training() + 1 } else { index };
+        let before =
+            index.checked_sub(1).ok_or_else(|| ClientError::invalid("training 0 begins with the run"))?;
+        let finished = Stage::of_training(before);
+        if self.watch.stage() == finished {
+            self.pass(finished, report).await?;
+        }
+        self.pass(finished.next(), report).await
+    }
+
+    /// Passes the barrier at the end of a stage.
+    async fn pass(&mut self, stage: Stage, report: WorkerReport) -> Result<(), ClientError> {
+        let (before, mut rejoins) = (self.watch.stage(), 0);
+        if stage <= before {
+            self.barrier = self.barrier.max(Some(stage));
+        }
+        self.timeline.begin(Instant::now());
+        let info = loop {
+            match self.session.ask(Question::Barrier { stage, report: self.times.with(report) }).await {
+                Ok(Answer::Passed(info)) => break info,
+                Ok(_) => return Err(ClientError::protocol(COORDINATOR, "it did not answer the barrier")),
+                Err(error) => self.recover(error, &mut rejoins).await?,
+            }
+        };
+        if info.stage.training() > before.training() && !self.plan().is_averaging() {
+            self.core.begin_training();
+            self.encoder.settle(Feedback::Forget);
+        }
+        self.watch.set_stage(info.stage);
+        self.world.group.members = info.world;
+        let next = self.world.step.max(self.core.step());
+        self.timeline.end(Instant::now(), Exchanged { pushed: None, held: None, next });
+        Ok(())
+    }
+
+    /// Stores this worker's latest value under a key, and returns every worker's by rank without waiting for them. A
+    /// worker that has not posted has an empty value, or `None` if it is lost, has left or waits in
+    /// [`finish_training`](Self::finish_training).
+    ///
+    /// # Errors
+    /// If the key or the value is too long, or the run has ended or rolled back.
+    pub async fn post(&mut self, key: &str, value: &[u8]) -> Result<Vec<Option<Vec<u8>>>, ClientError> {
+        ClientError::check_length("the key", key.len(), POST_KEY_BYTES_MAX)?;
+        ClientError::check_length("the value", value.len(), POST_VALUE_BYTES_MAX)?;
+        let mut rejoins = 0;
+        loop {
+            match self.session.ask(Question::Post { key: key.to_owned(), value: value.to_vec() }).await {
+                Ok(Answer::Posts(values)) => return Ok(values),
+                Ok(_) => return Err(ClientError::protocol(COORDINATOR, "it did not answer the post")),
+                Err(error) => self.recover(error, &mut rejoins).await?,
+            }
+        }
+    }
+
+    /// Rejoins so that a request can be sent again, or returns its error if that would not help.
+    async fn recover(&mut self, error: ClientError, rejoins: &mut u32) -> Result<(), ClientError> {
+        let recovered = match error.is_passing() && *rejoins < REJOINS_MAX {
+            true => self.rejoin_between_exchanges(error, rejoins).await,
+            false => Err(error),
+        };
+        recovered.map_err(|error| self.watch.explain(error))
+    }
+
+    fn check_length(&self, values: &[f32]) -> Result<(), ClientError> {
+        match (self.layout.total() as usize, values.len()) {
+            (expected, found) if expected != found => Err(ClientError::Length { expected, found }),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! Moves whole parameters and a script's state between a worker and the shards, in exact f32.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use bytemuck::{cast_slice, cast_slice_mut};
+use futures_util::future::try_join_all;
+use parking_lot::Mutex;
+use windlass_common::blob::even_part;
+use windlass_common::ids::ShardId;
+use windlass_common::slice_map::SliceMap;
+use windlass_common::wire::{Body, PublicationId, STATE_BYTES_MAX, WorkCounts};
+
+use super::control_stream::brief;
+use super::error::ClientError;
+use super::route::{CallStream, Route};
+
+/// The bytes that are copied at a time.
+const PIECE_BYTES: usize = 1 << 20;
+/// How often a fetch starts again because a publication has reached only some shards, and the pause before it does.
+const REFETCHES_MAX: u32 = 50;
+const REFETCH_PAUSE: Duration = Duration::from_millis(20);
+
+/// Gives every shard its part of a publication. Returns the work that shard 0 has counted.
+pub(super) async fn upload(
+    route: &Route,
+    cuts: &SliceMap,
+    number: u64,
+    values: &[f32],
+    state: Option<&[u8]>,
+) -> Result<WorkCounts, ClientError> {
+    let (state_bytes, state) = (state.map(|state| state.len() as u64), state.unwrap_or_default());
+    let to_shard = |shard: ShardId| async move {
+        let slices = cuts.of(shard.index()).iter().map(|slice| cast_slice(&values[slice.flat.clone()]));
+        let parts =
+            Vec::from_iter(slices.chain([&state[even_part(state.len() as u64, route.shards(), shard.0)]]));
+        let payload_bytes = parts.iter().map(|part| part.len() as u64).sum();
+        let mut retries = 0;
+        loop {
+            match upload_once(route, shard, Body::Upload { number, state_bytes, payload_bytes }, &parts).await
+            {
+                Err(error) => route.before_retry(error, &mut retries).await?,
+                counts => return counts,
+            }
+        }
+    };
+    let counts = route.unless_ended(try_join_all((0..route.shards()).map(ShardId).map(to_shard))).await?;
+    Ok(counts[0])
+}
+
+async fn upload_once(
+    route: &Route,
+    shard: ShardId,
+    body: Body,
+    parts: &[&[u8]],
+) -> Result<WorkCounts, ClientError> {
+    let CallStream { mut requests, mut replies } = route.open(shard, false).await?;
+    let pieces = parts.iter().flat_map(|part| part.chunks(PIECE_BYTES)).inspect(|_| route.moved());
+    requests.send_in_pieces(body, pieces).await?;
+    match replies.next().await? {
+        Body::Uploaded { counts } => Ok(counts),
+        other => Err(ClientError::protocol(shard, brief(&other))),
+    }
+}
+
+/// Fetches the parameters into `values`, and returns the script's state. Both are of one publication.
+pub(super) async fn fetch(
+    route: &Route,
+    cuts: &SliceMap,
+    values: &mut [f32],
+) -> Result<Vec<u8>, ClientError> {
+    let target = &Mutex::new(Target { values: cast_slice_mut(values), state: Vec::new() });
+    let from_shard = |shard: ShardId| async move {
+        let mut retries = 0;
+        loop {
+            match fetch_once(route, cuts, shard, target).await {
+                Err(error) => route.before_retry(error, &mut retries).await?,
+                publication => return publication,
+            }
+        }
+    };
+    for _ in 0..REFETCHES_MAX {
+        let found =
+            route.unless_ended(try_join_all((0..route.shards()).map(ShardId).map(from_shard))).await?;
+        if found.iter().all(|of_shard| *of_shard == found[0]) {
+            let mut state = std::mem::take(&mut target.lock().state);
+            state.truncate(found[0].1);
+            return Ok(state);
+        }
+        tokio::time::sleep(REFETCH_PAUSE).await;
+    }
+    Err(ClientError::protocol("the servers", "their shards hold different publications"))
+}
+
+/// Where a fetch writes.
+struct Target<'a> {
+    values: &'a mut [u8],
+    state: Vec<u8>,
+}
+
+/// Fetches one shard's part. Returns its publication, and the length of the whole state.
+async fn fetch_once(
+    route: &Route,
+    cuts: &SliceMap,
+    shard: ShardId,
+    target: &Mutex<Target<'_>>,
+) -> Result<(PublicationId, usize), ClientError> {
+    let CallStream { mut requests, mut replies } = route.open(shard, false).await?;
+    requests.send(Body::Fetch, None).await?;
+    let (publication, total, found) = match replies.next().await? {
+        Body::Fetched { publication, state_bytes: total @ ..=STATE_BYTES_MAX, payload_bytes } => {
+            (publication, total, payload_bytes)
+        }
+        other => return Err(ClientError::protocol(shard, brief(&other))),
+    };
+    let slices = cuts.of(shard.index()).iter().map(|slice| (false, 4 * slice.flat.start..4 * slice.flat.end));
+    let parts: Vec<(bool, Range<usize>)> =
+        slices.chain([(true, even_part(total, route.shards(), shard.0))]).collect();
+    if parts.iter().map(|(_, range)| range.len() as u64).sum::<u64>() != found {
+        return Err(ClientError::protocol(shard, "the fetched parameters have the wrong length"));
+    }
+    if let Target { state, .. } = &mut *target.lock()
+        && state.len() < total as usize
+    {
+        state.resize(total as usize, 0);
+    }
+    let mut buffer = vec![0; PIECE_BYTES.min(found as usize)];
+    for (is_state, range) in parts {
+        for start in range.clone().step_by(PIECE_BYTES) {
+            let piece = &mut buffer[..PIECE_BYTES.min(range.end - start)];
+            replies.payload(piece).await?;
+            let Target { values, state } = &mut *target.lock();
+            let into: &mut [u8] = if is_state { state } else { values };
+            into[start..start + piece.len()].copy_from_slice(piece);
+            route.moved();
+        }
+    }
+    Ok((publication, total as usize))
+}
