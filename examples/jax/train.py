@@ -35,7 +35,6 @@ params = jax.device_put(
     [{"w": rng.normal(0, m**-0.5, (m, n)), "b": np.zeros(n)} for m, n in pairwise([2, 64, 64, 3])]
 )
 optimizer = optax.adam(0.003)
-state = optimizer.init(params)
 
 
 @jax.jit
@@ -53,7 +52,9 @@ def loss_fn(params: Params, x: jax.Array, y: jax.Array) -> jax.Array:
 def train_step(
     params: Params, state: optax.OptState, x: jax.Array, y: jax.Array
 ) -> tuple[Params, optax.OptState]:
-    updates, state = optimizer.update(jax.grad(loss_fn)(params, x, y), state)
+    # In sync mode, this returns the mean over all workers. Otherwise, it returns this worker's gradients.
+    grads = windlass.jax.average(jax.grad(loss_fn)(params, x, y), examples=len(x))
+    updates, state = optimizer.update(grads, state)
     return optax.apply_updates(params, updates), state
 
 
@@ -63,15 +64,16 @@ def evaluate(params: Params) -> dict[str, float]:
 
 # A separate process calls evaluate() during training.
 share = windlass.jax.join(params, evaluate=evaluate)
+# Checkpoints include this dict, and a restarted script gets it back.
+train = {"params": share.params, "state": optimizer.init(share.params)}
 
-for _ in range(8):
-    order = rng.permutation(len(x_train))
-    for start in range(0, len(order), BATCH_SIZE):
-        batch = order[start : start + BATCH_SIZE]
-        params, state = train_step(params, state, x_train[batch], y_train[batch])
-        # Sends this step's update, and returns parameters that include the other workers' updates.
-        params = share(params, examples=len(batch))
+for epoch in windlass.epochs(8, state=[train]):
+    order = np.random.default_rng(epoch).permutation(len(x_train))
+    for batch in share.batches(order[i : i + BATCH_SIZE] for i in range(0, len(order), BATCH_SIZE)):
+        params, train["state"] = train_step(train["params"], train["state"], x_train[batch], y_train[batch])
+        # In the other modes, this sends the update, and returns parameters that include the other workers'.
+        train["params"] = share(params, examples=len(batch))
 
-params = share.finish(params)  # the final parameters, identical on every worker
+params = share.finish(train["params"])  # the final parameters, identical on every worker
 if windlass.rank() == 0:
     print(f"final accuracy: {evaluate(params)['accuracy']:.3f}")

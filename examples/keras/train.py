@@ -49,9 +49,9 @@ def evaluate(model: keras.Model) -> dict[str, float]:
     return model.evaluate(x_test, y_test, batch_size=len(x_test), return_dict=True, verbose=0)
 
 
-# The callback synchronizes the weights after every batch, and loads the final weights when fit() ends.
-# A separate process calls evaluate() during training.
-share = windlass.keras.Share(batch_size=BATCH_SIZE, evaluate=evaluate)
+# The callback combines the workers' gradients or updates, depending on the mode. When fit() returns, every
+# worker has the final weights. A separate process calls evaluate() during training.
+share = windlass.keras.Share(evaluate=evaluate)
 model.fit(x_train, y_train, batch_size=BATCH_SIZE, epochs=8, verbose=0, callbacks=[share])
 
 if windlass.rank() == 0:

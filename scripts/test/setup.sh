@@ -59,6 +59,8 @@ python_environment() {
         pip_install python "torch==$torch" --requirement tests/python/requirements.txt
         cp tests/python/requirements.txt "$stamp"
     fi
+    # TensorFlow takes more than a gigabyte, and only slow tests use it.
+    if "$all"; then pip_install python 'tensorflow-cpu==2.22.0'; fi
 }
 
 # Creates target/clusters, which needs no deep learning framework.

@@ -1,0 +1,191 @@
+"""Distributed training of a pytree of JAX arrays."""
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.experimental import io_callback
+
+from .._errors import refused
+from .._launcher import launcher, launcher_if_training
+from ._training import Training, choose_strategy
+
+__all__ = ["average", "join"]
+
+_latest: Training | None = None
+
+
+class join:  # noqa: N801, because it is used like a function
+    """Joins the run, and returns a callable that the script passes its parameters to after each step.
+
+    A script that also passes its gradients through `average` runs in every mode, and in sync mode it matches
+    a single process with the joined batch. Without the launcher, the parameters pass through unchanged.
+
+    Args:
+        params: The initial parameters, as a pytree. A new run starts from those of rank 0. If this worker's
+            may differ, continue with `share.params`. Otherwise, its first step is discarded.
+        evaluate: A function that takes the pytree and returns an accuracy or a dict of metrics. A separate
+            process calls it during training.
+
+    Raises:
+        Refused: If the structure or the shapes of the pytree differ between workers.
+        RunEnded: If the servers cannot be reached.
+
+    Example:
+        share = windlass.jax.join(params)
+        params = share.params
+        for x, y in share.batches(batches):
+            params, state = train_step(params, state, x, y)
+            params = share(params, examples=len(x))
+        params = share.finish(params)
+    """
+
+    def __init__(self, params: Any, evaluate: Callable[[Any], Any] | None = None) -> None:
+        global _latest
+        link = launcher()
+        # These are the parameters while there is no training: without the launcher, and after `finish`.
+        self._params = params if link is None else None
+        self._training = _latest = None if link is None else Training(link, params, evaluate)
+
+    @property
+    def params(self) -> Any:
+        """The run's parameters as of `join` or the latest step, with rank 0's integers and random keys.
+
+        Returns:
+            A pytree like the one that was passed to `join`.
+
+        Example:
+            params = share.params
+        """
+        return self._params if self._training is None else self._training.params()
+
+    def __call__(self, params: Any, examples: int, loss: float | None = None) -> Any:
+        """Ends a step, and returns parameters that include the other workers' progress.
+
+        Call this after every step, outside `jax.jit`. It exchanges parameter updates, unless the step has
+        averaged its gradients. With `--sync-every` and in federated modes, it does so only when that is due.
+
+        Args:
+            params: The parameters after the local step. Integers and random keys are returned unchanged.
+            examples: The number of examples in the step, which is the update's weight in an average.
+            loss: The training loss, for progress reports.
+
+        Returns:
+            The pytree to continue training from.
+
+        Raises:
+            Refused: If the pytree has other shapes than at `join`, or the workers' steps do not match.
+            RunEnded: If training has diverged, the run has failed or the servers cannot be reached.
+
+        Example:
+            params = share(params, examples=64)
+        """
+        if self._training is None:
+            self._params = params
+            return params
+        if self._training.strategy.is_finished:
+            raise refused(
+                "this training was finished by a later call to join()", hint="use the result of that call"
+            )
+        return self._training.step(params, examples, loss)
+
+    def batches(self, iterable: Iterable[Any]) -> Iterator[Any]:
+        """Iterates over one epoch of this worker's own batches.
+
+        In sync mode, a worker that runs out of batches repeats its last one with weight 0 until all are done.
+        After a restart, the completed batches are skipped. In federated modes, the last batch ends the round.
+
+        Args:
+            iterable: The batches, or anything that stands for them, such as arrays of row numbers.
+
+        Returns:
+            An iterator over the batches.
+
+        Raises:
+            Refused: If this worker has no batch, but others do.
+            RunEnded: If the run has failed or the servers cannot be reached.
+
+        Example:
+            for rows in share.batches(np.array_split(rng.permutation(len(x)), 100)):
+                params = share(train_step(params, x[rows], y[rows]), examples=len(rows))
+        """
+        return iter(iterable) if self._training is None else self._training.batches(iterable)
+
+    def finish(self, params: Any) -> Any:
+        """Waits for all workers to finish training, and returns the final parameters.
+
+        Args:
+            params: This worker's current parameters. If rank 0 passes others than those of its last step,
+                such as the best ones that it has seen, they are the result.
+
+        Returns:
+            The final pytree, which is identical on every worker.
+
+        Raises:
+            Refused: If the workers' parameters have drifted apart, or were never shared.
+            RunEnded: If the run has failed or the servers cannot be reached.
+
+        Example:
+            params = share.finish(params)
+        """
+        training = self._training
+        if training is not None and not training.strategy.is_finished:
+            params = training.finish(params)
+        self._training, self._params = None, params
+        return params
+
+
+def average(grads: Any, examples: Any) -> Any:
+    """Returns the weighted mean of the gradients over all workers, in sync mode.
+
+    It works in eager code and under `jax.jit`, `lax.scan` and `lax.cond`. Every worker must make the same
+    calls. In other modes and without the launcher it returns `grads`, and `share` does the communication.
+
+    Args:
+        grads: A pytree of gradients, before any clipping. Leaves that are not floating-point pass through.
+        examples: The number of examples in this worker's batch, which is its weight. It may be traced.
+
+    Returns:
+        A pytree like `grads`, which is identical on every worker.
+
+    Raises:
+        Refused: If it is called under `jax.vmap` or `jax.grad`, or this worker's initial parameters differ
+            from the run's and the script has not read `share.params`.
+
+    Example:
+        grads = windlass.jax.average(jax.grad(loss_fn)(params, x, y), examples=len(x))
+        updates, state = optimizer.update(grads, state, params)
+    """
+    link = launcher_if_training()
+    if link is None or choose_strategy(link) != "average":
+        return grads
+    if _latest is not None and _latest.exchange is not None:
+        _latest.check_parameters()
+    leaves, structure = jax.tree_util.tree_flatten(grads)
+    floats = {i: jnp.asarray(leaf) for i, leaf in enumerate(leaves) if _is_float(leaf)}
+    shapes = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in floats.values()]  # type: ignore[no-untyped-call]
+    try:
+        means = io_callback(_average_on_host, shapes, examples, *floats.values(), ordered=True)
+    except ValueError as error:
+        if "io callback" not in str(error).lower():
+            raise
+        raise refused(
+            "windlass.jax.average() cannot be called under jax.vmap or jax.grad",
+            hint="call it on the gradients of the whole batch, after these transformations have returned",
+        ) from error
+    averaged = dict(zip(floats, means, strict=True))
+    return jax.tree_util.tree_unflatten(structure, [averaged.get(i, leaf) for i, leaf in enumerate(leaves)])
+
+
+def _is_float(leaf: Any) -> bool:
+    return isinstance(leaf, float) or (hasattr(leaf, "dtype") and jnp.issubdtype(leaf.dtype, jnp.inexact))
+
+
+def _average_on_host(examples: Any, *leaves: Any) -> Any:
+    arrays = [np.asarray(leaf) for leaf in leaves]
+    # A compiled step may also run outside a training, for example to warm up.
+    if _latest is None or _latest.exchange is None or _latest.strategy.is_finished:
+        return arrays
+    return _latest.exchange.average_gradients(int(np.asarray(examples)), arrays)

@@ -1,0 +1,46 @@
+"""Distributed training of a Keras model, through a callback for `model.fit`."""
+
+from collections.abc import Callable
+from typing import Any
+
+import keras
+
+from .._launcher import is_alone
+from . import _fit
+
+__all__ = ["Share"]
+
+
+class Share(keras.callbacks.Callback):  # type: ignore[misc]
+    """A callback that makes all workers train one model. Its position among the callbacks does not matter.
+
+    In sync mode, the workers average their gradients before the optimizer sees them. In the other modes, each
+    worker runs its own optimizer and pushes the change, after every batch or, in federated modes, after every
+    epoch. Each `fit` starts from the weights of rank 0, and ends with the same weights on every worker. After
+    a restart, `fit` continues at the checkpoint. Without the launcher, the callback does nothing.
+
+    Args:
+        batch_size: The size of a batch, if Keras cannot tell it in advance, as with a `PyDataset`. It only
+            determines how often the model is evaluated. Examples are counted from the batches themselves.
+        evaluate: A function that takes the model and returns an accuracy or a dict of metrics, as
+            `model.evaluate(x, y, return_dict=True)` does. A separate process calls it during training.
+
+    Raises:
+        Refused: From `fit`, if the model differs between workers, the version of Keras is not supported, or
+            a custom `train_step` bypasses the model's Keras optimizers in sync mode.
+        RunEnded: From `fit`, if training diverges, the run fails or the servers cannot be reached.
+
+    Example:
+        x, y = windlass.shard(x, y)
+        model.fit(x, y, batch_size=64, epochs=10, callbacks=[windlass.keras.Share()])
+    """
+
+    def __init__(self, batch_size: int = 32, evaluate: Callable[[Any], Any] | None = None) -> None:
+        super().__init__()
+        self._batch_size, self._evaluate = batch_size, evaluate
+
+    def set_model(self, model: Any) -> None:
+        """Internal: adds the callbacks that do the work to the list that this one is in."""
+        super().set_model(model)
+        if not is_alone():
+            _fit.attach(model, self._batch_size, self._evaluate)
