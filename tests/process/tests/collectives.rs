@@ -4,6 +4,7 @@
 
 use std::future::pending;
 use std::net::SocketAddr;
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
@@ -74,7 +75,7 @@ fn plan(servers: u32, shards_per_server: u32, workers: u32) -> Plan {
 
 /// The servers of a run that starts from parameters of 1 and the state `initial`.
 struct Run {
-    servers: Vec<Running>,
+    servers: Vec<Mutex<Running>>,
     /// The relay through which workers reach server 1.
     relay: Option<Relay>,
     plan: Plan,
@@ -117,7 +118,7 @@ impl Run {
                 }
             };
             let flags = Vec::from_iter(flags.split(' ').chain(["--identity", &identity]));
-            self.servers.push(start("windlass-ps", &flags, folder));
+            self.servers.push(Mutex::new(start("windlass-ps", &flags, folder)));
         }
     }
 
@@ -153,7 +154,7 @@ impl Run {
 
     /// Waits for the run to complete, and returns its summary.
     fn summary(&mut self) -> serde_json::Value {
-        let ended = self.servers.remove(0).end(WITHIN);
+        let ended = self.servers.remove(0).into_inner().unwrap().end(WITHIN);
         assert_eq!(ended.code, Some(0), "{}", ended.stderr);
         serde_json::from_str(&self.read("summary.json")).unwrap()
     }
@@ -261,7 +262,7 @@ fn a_lost_worker_rolls_the_run_back_to_a_publication_that_other_shards_can_resum
     });
     run.workers(|mut client, _| assert!(fetch(&mut client) == (2.0, bytes(0, 3_000_001))));
 
-    run.servers.drain(..).for_each(|mut server| server.kill());
+    run.servers.drain(..).for_each(|server| server.lock().unwrap().kill());
     (run.plan, run.address) = (plan(1, 3, 3), reserve_address());
     run.start_servers();
     run.workers(|mut client, rank| {
@@ -306,13 +307,13 @@ fn a_standby_has_the_publication_when_its_primary_dies() {
     (plan.training.share, plan.cluster.replicas, plan.checkpoints.every) =
         (Some(Share::Updates), 1, Every::Never);
     let mut run = Run::start(plan);
-    let primary = std::sync::Mutex::new(run.servers.remove(1));
+
     run.workers(|mut client, _| {
         let is_replicated =
             |status: &Status| status.placement.iter().filter(|shard| shard.is_full).count() == 2;
         run.observe(is_replicated, async |_| {});
         client.publish(&[5.0; PARAMETERS], Some(&bytes(0, 1001))).unwrap();
-        primary.lock().unwrap().kill();
+        run.servers[1].lock().unwrap().kill();
         assert_eq!(fetch(&mut client), (5.0, bytes(0, 1001)));
         let mut values = [0.0; PARAMETERS];
         client.pull(&mut values).unwrap();
@@ -329,7 +330,8 @@ fn a_large_call_takes_little_of_a_servers_memory() {
     const ELEMENTS: usize = 30_000_000;
     let mut run = Run::start(plan(1, 2, 2));
     let peak_bytes = || {
-        let status = fs::read_to_string(format!("/proc/{}/status", run.servers[0].id())).unwrap();
+        let status =
+            fs::read_to_string(format!("/proc/{}/status", run.servers[0].lock().unwrap().id())).unwrap();
         let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
         1024 * line.trim().trim_end_matches(" kB").parse::<usize>().unwrap()
     };
