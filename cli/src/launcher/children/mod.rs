@@ -80,6 +80,11 @@ impl Children {
         tokio::time::timeout(within, all).await.is_ok()
     }
 
+    /// Sends SIGTERM to one process, if it is running.
+    pub(super) fn interrupt(&self, role: Role) {
+        self.running.get(&role).into_iter().for_each(|child| child.signal(Signal::TERM));
+    }
+
     /// Sends SIGTERM to one process, and waits until it exits, `grace` has passed, or `hurry` resolves.
     pub(super) async fn terminate_first(
         &mut self,
@@ -87,8 +92,7 @@ impl Children {
         grace: Duration,
         hurry: impl Future<Output = ()>,
     ) {
-        let Some(child) = self.running.get(&role) else { return };
-        child.signal(Signal::TERM);
+        self.interrupt(role);
         let exited = async {
             while self.has(role) {
                 self.next_exit().await;

@@ -3,10 +3,13 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use windlass_common::plan::{Every, Plan};
 use windlass_common::wire::CheckpointStatus;
 
 use super::monitor::RunMonitor;
 use crate::launcher::checkpoint_request::CheckpointRequest;
+use crate::launcher::children::Children;
+use crate::launcher::processes::COORDINATOR;
 
 /// How long the checkpoint may take.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,13 +27,28 @@ pub(super) enum FinalCheckpoint {
 impl FinalCheckpoint {
     /// Requests the checkpoint on the first interrupt, if the run is training and could resume from it. Returns
     /// whether the run should wait for it.
-    pub(super) async fn on_interrupt(&mut self, monitor: &mut RunMonitor) -> bool {
+    pub(super) async fn on_interrupt(
+        &mut self,
+        plan: &Plan,
+        monitor: &mut RunMonitor,
+        children: &Children,
+    ) -> bool {
         if self.is_pending() {
             *self = Self::Abandoned;
-        } else if monitor.can_recover()
-            && monitor.is_training()
-            && let Some(Ok(request)) = monitor.request_checkpoint().await
-        {
+            return false;
+        }
+        if !monitor.can_recover() || !monitor.is_training() {
+            return false;
+        }
+        let request = if plan.is_averaging() && plan.checkpoints.every != Every::Never {
+            // Server 0 then ends the run with the next step's checkpoint. After a request, the scripts would keep
+            // training until it is stopped, and then save another.
+            children.interrupt(COORDINATOR);
+            monitor.status.as_ref().map(|status| CheckpointRequest::now(&status.checkpoints))
+        } else {
+            monitor.request_checkpoint().await.and_then(Result::ok)
+        };
+        if let Some(request) = request {
             *self = Self::Pending(request, Instant::now() + TIMEOUT);
         }
         self.is_pending()

@@ -180,7 +180,8 @@ impl Supervisor {
     async fn handle(&mut self, event: SupervisorEvent) -> Outcome<Flow> {
         match event {
             SupervisorEvent::Interrupted => {
-                if !self.final_checkpoint.on_interrupt(&mut self.monitor).await {
+                let children = &self.processes.children;
+                if !self.final_checkpoint.on_interrupt(&self.plan, &mut self.monitor, children).await {
                     return Err(interrupted());
                 }
                 self.progress.notice("saving a final checkpoint; interrupt again to stop immediately");
