@@ -92,7 +92,7 @@ def test_the_parameters_of_the_run_replace_those_of_the_script(workspace):
     [
         ("    if windlass.rank(): sys.exit(1)", r"sys\.exit\(1\)"),
         ("    if windlass.rank(): raise SystemExit(1)", "worker 1 .*code 1"),
-        ("windlass.join({'w': w})", "can join a run only once\nhint: "),
+        ("windlass.join({'w': w})", "can join a run only once, until .*\nhint: "),
     ],
     ids=["sys.exit", "SystemExit", "second join"],
 )

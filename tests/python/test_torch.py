@@ -199,7 +199,7 @@ def test_the_processes_of_torchrun_act_as_one_worker(workspace):
 
 def test_buffers_are_synchronized_and_overlap_is_bitwise_identical(workspace):
     layer = "nn.BatchNorm1d(8)"
-    state = train(workspace, "--workers 1", layer=layer)
+    state = train(workspace, "--workers 1", layer=layer, options="share='gradients'")
     np.testing.assert_allclose(state, train_without_launcher(layer=layer), atol=1e-6, rtol=0)
     overlap = {"options": "overlap=True", "before_step": "windlass.log(batch=batch)"}
     assert train(workspace, "--workers 1", run="overlapped", layer=layer, **overlap) == state

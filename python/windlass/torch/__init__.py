@@ -8,7 +8,7 @@ import torch
 
 from .. import _random
 from .._launcher import is_alone, rank
-from . import _group, _hooks, _join, _registry, _unchanged
+from . import _group, _hooks, _join, _registry, _schedules, _unchanged
 
 __all__ = ["finish", "join", "no_sync"]
 
@@ -162,3 +162,4 @@ if not is_alone():
     _random.seed_unseeded_torch()
     _registry.install()
     _hooks.install()
+    _schedules.install()

@@ -40,6 +40,8 @@ class PartitionedLoader:
         self.is_guessed = self.has_trained = False
         self._latest: weakref.ref[_Iterator] | None = None
         self._averages = False
+        # Maps this worker's number of batches at `join` to that of its steps, which includes fillers.
+        self._padded_lengths: dict[int, int] = {}
 
     def __getattr__(self, name: str) -> Any:
         if name == "original":
@@ -60,7 +62,14 @@ class PartitionedLoader:
             return len(self.original)
         if (training := _hooks.current()) is not None:
             self._averages = training.strategy.averages
-        return self.own_length(self._averages)
+        length = self.own_length(self._averages)
+        return self._padded_lengths.get(length, length)
+
+    def count_fillers(self, training: Training) -> None:
+        """Makes `len` the same on all workers that take the same steps, because schedules depend on it."""
+        if training.strategy.averages and self.division is not Division.SHARED:
+            own = 0 if length_of(self.original) is None else self.own_length(averages=True)
+            self._padded_lengths = {own: max(training.strategy.gather_numbers(own, "joining the run"))}
 
     def own_length(self, averages: bool) -> int:
         """Returns the number of batches in one epoch of this worker."""

@@ -5,7 +5,6 @@ module would be saved with it, so `backward` and `load_state_dict` are wrapped.
 """
 
 import functools
-import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -13,7 +12,6 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
-from torch.utils.data import DataLoader
 
 from .._errors import warn
 from ._training import Training, loss_of
@@ -24,8 +22,6 @@ _SUM = 2
 _training: Training | None = None
 # Called before each backward pass and step. It lets an unmodified script join.
 before_training: Callable[[], None] | None = None
-# The loaders whose own length the script has asked for.
-measured_loaders: weakref.WeakSet[Any] = weakref.WeakSet()
 _is_in_backward = False
 # The optimizer whose step is running. It may call another, as Lookahead does, or its base class.
 _stepping: list[Optimizer] = []
@@ -45,7 +41,7 @@ def activate(training: Training) -> None:
 
 def install() -> None:
     """Starts observing."""
-    backward, load_state_dict, length = torch.autograd.backward, nn.Module.load_state_dict, DataLoader.__len__
+    backward, load_state_dict = torch.autograd.backward, nn.Module.load_state_dict
 
     @functools.wraps(backward)
     def observed_backward(tensors: Any, *args: Any, **kwargs: Any) -> None:
@@ -58,14 +54,8 @@ def install() -> None:
             training.strategy.weights_loaded()
         return result
 
-    @functools.wraps(length)
-    def observed_length(loader: DataLoader[Any]) -> int:
-        measured_loaders.add(loader)
-        return length(loader)
-
     torch.autograd.backward = torch.compiler.disable(observed_backward)  # type: ignore[no-untyped-call]
     nn.Module.load_state_dict = observed_load  # type: ignore[method-assign, assignment]
-    DataLoader.__len__ = observed_length  # type: ignore[method-assign]
     register_optimizer_step_pre_hook(_before_step)
     register_optimizer_step_post_hook(_after_step)
 

@@ -4,7 +4,6 @@ import dataclasses
 from collections.abc import Callable
 from typing import Any
 
-import torch
 from torch import nn
 from torch.optim import Optimizer
 
@@ -12,13 +11,14 @@ from .. import _partition, _session
 from .._errors import refused, warn
 from .._launcher import Launcher, launcher
 from .._strategies import Average, Gradients, choose
-from . import _group, _hooks, _registry
+from . import _group, _hooks
 from ._average import AverageTraining
 from ._data import PartitionedLoader
 from ._gradients import GradientsTraining
 from ._optim import server_equivalent
 from ._order import Division
 from ._replica import TorchReplica
+from ._schedules import ScheduleCheck
 from ._training import Training
 
 
@@ -57,13 +57,12 @@ def begin(request: Request) -> PartitionedLoader | None:
     replica = TorchReplica(
         request.models, request.optimizers, request.buffers, request.schedulers, link.is_released_format
     )
-    was_measured = (
-        isinstance(request.loader, torch.utils.data.DataLoader) and request.loader in _hooks.measured_loaders
-    )
     loader = _partitioned(request, link.is_federated)
     training = _start(request, link, replica, loader)
-    if was_measured and loader is not None and loader.division is not Division.OWN and link.size > 1:
-        training.suspect_schedulers = [s for o in request.optimizers for s in _registry.schedulers_of(o)]
+    if loader is not None:
+        loader.count_fillers(training)
+    if loader is not None and loader.division is not Division.OWN and link.size > 1:
+        training.schedule_check = ScheduleCheck.for_loader(loader.original, request.optimizers)
     if _group.has_peers():
         training.leader = _group.Leader(training.strategy, replica)
         training.leader.synchronize()

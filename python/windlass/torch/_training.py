@@ -8,11 +8,12 @@ from torch import nn
 from torch.optim import Optimizer
 
 from .._batches import Batch
-from .._errors import refused, warn
+from .._errors import refused
 from .._strategies import Strategy
 from . import _registry
 from ._group import Leader
 from ._replica import TorchReplica
+from ._schedules import ScheduleCheck
 
 Closure = Callable[[], Any]
 
@@ -27,8 +28,7 @@ class Training:
         self.is_accumulating = False
         # The current batch of each loader that the script is iterating over.
         self.batches: dict[object, Batch] = {}
-        # The schedulers that may have been given the length of a loader before it was partitioned.
-        self.suspect_schedulers: list[Any] = []
+        self.schedule_check: ScheduleCheck | None = None
         self._has_loader = False
         self._uncounted_examples = 0
         self._loss: float | None = None
@@ -84,20 +84,12 @@ class Training:
         self._count_step(optimizer)
 
     def _count_step(self, optimizer: Optimizer) -> None:
-        if self.suspect_schedulers and self.strategy.progress.steps > 2:
-            self._check_schedulers()
+        if self.schedule_check is not None and self.strategy.progress.steps > 2:
+            check, self.schedule_check = self.schedule_check, None
+            check.run(self.replica.state, self.strategy.averages)
         self.replica.state.count_step(optimizer)
         if self.leader is not None:
             self.leader.synchronize()
-
-    def _check_schedulers(self) -> None:
-        schedulers, self.suspect_schedulers = self.suspect_schedulers, []
-        for scheduler in filter(self.replica.state.steps_with_optimizer, schedulers):
-            warn(
-                f"{type(scheduler).__name__} steps after every batch, and was created when len(loader) still "
-                "counted the batches of all workers; a schedule of that length ends too late",
-                hint="create the scheduler after join(), from the length of the loader that join() returns",
-            )
 
     def finish(self) -> None:
         """Waits for all workers, and loads the final tensors."""

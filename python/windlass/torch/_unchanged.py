@@ -147,10 +147,7 @@ def _join_if_new(loader: DataLoader[Any] | None = None) -> None:
     gc.collect()
     optimizers = _registry.optimizers()
     counterpart = None if loader is None else _counterpart(loader)
-    was_measured = loader is not None and loader in _hooks.measured_loaders
     _join.begin(_join.Request(_modules_of(optimizers), optimizers, counterpart))
-    if was_measured and (training := _hooks.current()) is not None and training.strategy.launcher.size > 1:
-        training.suspect_schedulers = [s for o in optimizers for s in _registry.schedulers_of(o)]
 
 
 def _modules_of(optimizers: list[Optimizer]) -> list[nn.Module]:
