@@ -1,0 +1,323 @@
+"""PyTorch scripts in the asynchronous and federated modes, and how a script's run starts and ends."""
+
+import copy
+import re
+
+import numpy as np
+import pytest
+from faults import IMPORT_PATH, Trial, assert_identical
+
+torch = pytest.importorskip("torch")
+
+from differential.problem import dataset, network, sgd, train  # noqa: E402, because it imports PyTorch
+
+IMPORTS = """
+import copy, faults, torch, windlass, windlass.torch
+from differential.problem import adam, batches, dataset, loss, network, sgd, train, validation_loss
+from torch import nn
+"""
+# Each step adds 0.01 to `rising`, and leaves `idle` unchanged. A worker takes 100 steps in each training.
+EDITS = f"""{IMPORTS}
+def build():
+    model = nn.ParameterDict({{"rising": torch.zeros(3), "idle": torch.zeros(3)}})
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    loader = torch.utils.data.DataLoader(range(20))
+    return model, optimizer, windlass.torch.join(model, optimizer, loader, share=SHARE)
+
+def steps(model, optimizer, loader):
+    for epoch in range(10):
+        for _ in loader:
+            optimizer.zero_grad()
+            (0 * model.idle - model.rising).sum().backward()
+            optimizer.step()
+            yield
+
+model, optimizer, loader = build()
+model.load_state_dict({{"rising": torch.full((3,), -0.25), "idle": torch.full((3,), 5.0)}})
+idle = []
+for _ in steps(model, optimizer, loader):
+    idle.append(model.idle[0].item())
+    if CLAMPS:
+        with torch.no_grad():
+            model.rising.clamp_(max=0.25)
+windlass.torch.finish(model)
+results = {{"idle while training": idle, **model.state_dict(prefix="first.")}}
+
+model, optimizer, loader = build()
+for step, _ in enumerate(steps(model, optimizer, loader)):
+    if step == 33:
+        best = copy.deepcopy(model.state_dict())
+model.load_state_dict(best)
+windlass.torch.finish(model)
+faults.save({{**results, **model.state_dict(prefix="second."), "best": best["rising"]}})
+"""
+# Its arguments are the number of trainings and the source of the labels, which are the row numbers modulo 4.
+FEDERATED = f"""{IMPORTS}
+import sys
+trainings, labels = int(sys.argv[1]), sys.argv[2]
+examples = dataset(120)
+numbered = torch.utils.data.TensorDataset(torch.arange(120), *examples.tensors)
+options = {{"labels": torch.arange(120) % 4}} if labels == "argument" else {{}}
+if labels == "targets":
+    numbered.targets = [row % 4 for row in range(120)]
+results = {{}}
+for training in range(trainings):
+    model = network(seed=training)
+    optimizer = sgd(model)
+    loader = torch.utils.data.DataLoader(numbered, batch_size=7, shuffle=True)
+    loader = windlass.torch.join(model, optimizer, loader, **options)
+    for epoch in range(4):
+        for batch, (rows, x, y) in enumerate(loader):
+            train(model, optimizer, [(x, y)])
+            faults.after_step(batch, training=training, epoch=epoch, rows=rows.tolist())
+    windlass.torch.finish(model)
+    results.update(model.state_dict(prefix=f"{{training}}."))
+faults.save(results)
+"""
+# Has frozen, integer and tied tensors, and a buffer that is not saved.
+ASSORTED_MODEL = """
+def build(seed):
+    torch.manual_seed(seed)
+    model = nn.Sequential(nn.Linear(5, 5), nn.BatchNorm1d(5), nn.Linear(5, 5), nn.Linear(5, 5), network(seed))
+    model[0].requires_grad_(False)
+    model[3].weight = model[2].weight
+    model.register_buffer("keys", torch.randint(2**62, (3,)))
+    model.register_buffer("mask", torch.rand(9) < 0.5)
+    model.register_buffer("cache", torch.zeros(2), persistent=False)
+    return model
+"""
+
+
+def loop(after_step, options=""):
+    return f"""{IMPORTS}
+model = network()
+optimizer = sgd(model)
+loader = windlass.torch.join(model, optimizer, batches(), {options})
+for epoch in range(3):
+    for x, y in loader:
+        train(model, optimizer, [(x, y)])
+        {after_step}
+windlass.torch.finish(model)
+"""
+
+
+def error_of(workspace, source, flags):
+    """Returns the standard error of a run that must fail with code 5 and leave no model."""
+    launcher = f"windlass train --run-dir run {flags} --".split()
+    stderr = workspace.run(*launcher, *workspace.write(source), code=5, env=IMPORT_PATH).stderr
+    assert not (workspace.path / "run/model.safetensors").exists()
+    return stderr
+
+
+def run_federated(workspace, workers, flags="", *, trainings=1, labels="none"):
+    trial = Trial(workspace, [*workspace.write(FEDERATED), trainings, labels])
+    trial.run(f"--mode fedavg --workers {workers} {flags}")
+    return trial
+
+
+def client_batches(trial, rank, training=0):
+    """The row numbers in each batch of each epoch of a client."""
+    (records,) = trial.starts(rank)
+    return [
+        [record["rows"] for record in records if (record["training"], record["epoch"]) == (training, epoch)]
+        for epoch in range(4)
+    ]
+
+
+def partitions(trial, workers):
+    """The rows of each client. Asserts that they never change, and that none is shared or lost."""
+    clients = [[sorted(sum(epoch, [])) for epoch in client_batches(trial, rank)] for rank in range(workers)]
+    assert all(epochs == [epochs[0]] * 4 for epochs in clients)
+    assert sorted(row for epochs in clients for row in epochs[0]) == list(range(120))
+    return [epochs[0] for epochs in clients]
+
+
+def assert_matches_fedavg(trial, workers, training=0, server_update=lambda name, change: change):
+    """Replays the clients' batches with FedAvg in one process (McMahan et al. 2017, algorithm 1)."""
+    examples, server = dataset(120), network(seed=training)
+    clients = [copy.deepcopy(server) for _ in range(workers)]
+    optimizers = [sgd(client) for client in clients]
+    for round_batches in zip(
+        *(client_batches(trial, rank, training) for rank in range(workers)), strict=True
+    ):
+        for client, optimizer, batches in zip(clients, optimizers, round_batches, strict=True):
+            client.load_state_dict(server.state_dict())
+            train(client, optimizer, [examples[rows] for rows in batches])
+        weights = [sum(map(len, batches)) / 120 for batches in round_batches]
+        for name, tensor in server.state_dict().items():
+            mean = sum(w * client.state_dict()[name] for w, client in zip(weights, clients, strict=True))
+            tensor += server_update(name, mean - tensor)
+    for rank in range(workers):
+        for name, tensor in server.state_dict(prefix=f"{training}.").items():
+            np.testing.assert_allclose(trial.result(rank)[name], tensor, atol=1e-5, rtol=0, err_msg=name)
+
+
+@pytest.mark.parametrize(
+    ("flags", "share"),
+    [
+        ("--mode async", "auto"),
+        ("--mode async", "updates"),
+        ("--mode diloco --sync-every 5", "auto"),
+        ("--mode fedavg", "auto"),
+        pytest.param("--mode ssp", "auto", marks=pytest.mark.slow),
+        pytest.param("--mode fedbuff", "auto", marks=pytest.mark.slow),
+    ],
+    ids=["async", "async-updates", "diloco", "fedavg", "ssp", "fedbuff"],
+)
+def test_loading_clamping_and_restoring_weights_take_effect(workspace, flags, share):
+    clamps = (flags, share) not in [("--mode async", "auto"), ("--mode ssp", "auto")]
+    trial = Trial(workspace, workspace.write(f"SHARE, CLAMPS = {share!r}, {clamps}{EDITS}"))
+    trial.run(f"--workers 2 {flags}")
+    best = trial.result(0)["best"]
+    assert best.min() > 0.1
+    for result in map(trial.result, range(2)):
+        # Applying the loaded weights once per worker, or through the servers' momentum, would give more.
+        np.testing.assert_allclose(result["idle while training"], [5] * 100, atol=1e-5)
+        np.testing.assert_allclose(result["first.idle"], 5, atol=1e-5)
+        if clamps:
+            np.testing.assert_allclose(result["first.rising"], 0.25, atol=0.05)
+        else:
+            assert result["first.rising"].min() > 0.5
+        np.testing.assert_array_equal(result["second.rising"], best)
+        np.testing.assert_array_equal(result["second.idle"], 0)
+    np.testing.assert_array_equal(workspace.model()["rising"], best)
+
+
+def test_fedavg_matches_one_process_in_each_of_two_trainings(workspace):
+    trial = run_federated(workspace, 2, trainings=2)
+    assert [len(rows) for rows in partitions(trial, 2)] == [60, 60]
+    for training in range(2):
+        assert_matches_fedavg(trial, 2, training)
+
+
+def test_fedavg_weights_unequal_clients_by_their_examples(workspace):
+    trial = run_federated(workspace, 3, "--partition lognormal:1")
+    sizes = [len(rows) for rows in partitions(trial, 3)]
+    assert max(sizes) > min(sizes) + 7
+    assert_matches_fedavg(trial, 3)
+
+
+@pytest.mark.parametrize("labels", ["targets", pytest.param("argument", marks=pytest.mark.slow)])
+def test_shards_give_each_client_two_labels(workspace, labels):
+    trial = run_federated(workspace, 2, "--partition shards:2", labels=labels)
+    assert [len({row % 4 for row in rows}) for rows in partitions(trial, 2)] == [2, 2]
+    assert_matches_fedavg(trial, 2)
+
+
+@pytest.mark.slow
+def test_a_partition_by_label_requires_labels(workspace):
+    assert "labels=" in error_of(workspace, loop("pass"), "--mode fedavg --workers 2 --partition shards:2")
+
+
+def test_fedadam_matches_one_process(workspace):
+    moments = {}
+
+    def fedadam(name, change):
+        """Reddi et al. 2021, algorithm 2."""
+        first, second = moments.get(name, (0, 0.05**2))
+        first, second = moments[name] = 0.8 * first + 0.2 * change, 0.9 * second + 0.1 * change**2
+        return 0.1 * first / (second.sqrt() + 0.05)
+
+    trial = run_federated(workspace, 2, "--optimizer fedadam:beta1=0.8,beta2=0.9,tau=0.05 --lr 0.1")
+    assert_matches_fedavg(trial, 2, server_update=fedadam)
+
+
+@pytest.mark.parametrize(
+    "after_step",
+    [
+        "with torch.no_grad(): model[0].weight.clamp_(-0.1, 0.1)",
+        pytest.param("model[0].weight.data.clamp_(-0.1, 0.1)", marks=pytest.mark.slow),
+        "optimizer = adam(model)",
+        "optimizer.load_state_dict(sgd(model).state_dict())",
+    ],
+    ids=["edit", "edit-through-data", "second-optimizer", "optimizer-state"],
+)
+def test_sharing_gradients_rejects_what_the_servers_would_miss(workspace, after_step):
+    stderr = error_of(workspace, loop(after_step), "--mode async --workers 1")
+    assert re.search(r'\nhint: .*share="updates"', stderr)
+
+
+@pytest.mark.parametrize(
+    "after_step",
+    [
+        "optimizer.param_groups[0]['lr'] = 0.01 * loss(model, x, y).item()",
+        "model[0].weight.data += 0.001 * torch.randn(7, 5)",
+        pytest.param(
+            "loss(model, x, y).backward(); model[0].weight.grad += x.mean(0); optimizer.step()",
+            marks=pytest.mark.slow,
+        ),
+    ],
+    ids=["learning-rate", "parameters", "gradients"],
+)
+def test_replicas_that_drift_apart_are_an_error(workspace, after_step):
+    assert "windlass.mean" in error_of(workspace, loop(after_step), "--workers 2")
+
+
+@pytest.mark.parametrize(
+    "mode", ["sync", *(pytest.param(mode, marks=pytest.mark.slow) for mode in ["async", "fedavg"])]
+)
+def test_nan_parameters_fail_the_run(workspace, mode):
+    source = loop("if epoch == 1: train(model, optimizer, [(x, y * torch.nan)])")
+    assert re.search("NaN|finite", error_of(workspace, source, f"--mode {mode} --workers 2"))
+
+
+@pytest.mark.parametrize(
+    "epochs", ["range", pytest.param("windlass.epochs", marks=pytest.mark.slow)], ids=["range", "epochs"]
+)
+def test_at_the_target_all_workers_stop_together_and_the_script_runs_to_its_end(workspace, epochs):
+    source = f"""{IMPORTS}
+model = network()
+optimizer = sgd(model, lr=0.01)
+evaluate = lambda model: 1 / (1 + validation_loss(model))
+loader = windlass.torch.join(model, optimizer, batches(dataset(600)), evaluate=evaluate)
+steps = 0
+for epoch in {epochs}(2000):
+    for batch in loader:
+        train(model, optimizer, [batch])
+        steps += 1
+windlass.torch.finish(model)
+faults.save({{**model.state_dict(), "steps": steps, "accuracy": evaluate(model)}})
+"""
+    trial = Trial(workspace, workspace.write(source))
+    trial.run("--workers 2 --target 0.8")
+    assert 0 < trial.result()["steps"] < 2000 * 50
+    assert trial.result()["accuracy"] > 0.75
+    assert_identical(trial.result(1), trial.result(0))
+    np.testing.assert_array_equal(workspace.model()["0.weight"], trial.result()["0.weight"])
+
+
+@pytest.mark.parametrize(
+    "mode", ["sync", *(pytest.param(mode, marks=pytest.mark.slow) for mode in ["async", "fedavg"])]
+)
+def test_the_model_file_loads_strictly_and_initializes_another_run(workspace, mode):
+    load_file = pytest.importorskip("safetensors.torch").load_file
+    command = workspace.write(f"""{IMPORTS}{ASSORTED_MODEL}
+import sys
+seed, epochs = map(int, sys.argv[1:])
+model = build(seed)
+compiled = torch.compile(model, backend="eager") if epochs else model
+optimizer = sgd(model)
+loader = windlass.torch.join(compiled, optimizer, batches())
+results = copy.deepcopy(model.state_dict(prefix="initial."))
+train(compiled, optimizer, loader, epochs)
+windlass.torch.finish(compiled)
+faults.save({{**results, **model.state_dict(prefix="final.")}})
+""")
+
+    def state(trial, rank, prefix):
+        result = trial.result(rank)
+        return {name.removeprefix(prefix): result[name] for name in result if name.startswith(prefix)}
+
+    first = Trial(workspace, [*command, 0, 2], "first")
+    first.run(f"--mode {mode} --workers 2")
+    scope = {"torch": torch, "nn": torch.nn, "network": network}
+    exec(ASSORTED_MODEL, scope)
+    model = scope["build"](seed=1)
+    model.load_state_dict(load_file(workspace.path / "first/model.safetensors"), strict=True)
+    saved = {name: tensor.numpy() for name, tensor in model.state_dict().items()}
+    assert_identical(saved, state(first, 0, "final."))
+
+    second = Trial(workspace, [*command, 2, 0], "second")
+    second.run(f"--mode {mode} --workers 2 --init-from first")
+    for rank in range(2):
+        assert_identical(state(second, rank, "initial."), saved)
