@@ -69,7 +69,9 @@ def unbuilt_model_with_embedding(fit):
 @case
 def named_inputs_with_weights_and_equal_layer_names(fit):
     inputs = {"a": keras.Input((4,), name="a"), "b": keras.Input((4,), name="b")}
-    towers = [keras.Sequential([keras.Input((4,)), layers.Dense(1, name="d")], name="t") for _ in inputs]
+    # On PyTorch, Keras itself fails to clear the gradients of variables that have the same path.
+    names = "de" if BACKEND == "torch" else "dd"
+    towers = [keras.Sequential([keras.Input((4,)), layers.Dense(1, name=name)], name="t") for name in names]
     towers[1].name = "u"
     model = keras.Model(inputs, towers[0](inputs["a"]) * towers[1](inputs["b"]))
     model.compile(optimizers.Adam(0.05), "mse")

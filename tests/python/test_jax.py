@@ -149,10 +149,11 @@ RESTARTS = """
 rows = windlass.shard(np.arange(len(X)))
 share = windlass.jax.join(initial(0))
 first = {"params": initial(0), "state": ADAM.init(initial(0)), "key": jax.random.key(rank), "step": 0}
-saved = dict(first)
+saved = jax.tree.map(lambda leaf: leaf, first)
 train = first if "ignores" in sys.argv else saved
 for epoch in windlass.epochs(10, state=[] if "forgets" in sys.argv else [saved]):
-    for batch in share.batches(batches(np.random.permutation(rows))):
+    order = np.random.default_rng() if "reshuffles" in sys.argv else np.random
+    for batch in share.batches(batches(order.permutation(rows))):
         train["key"], key = jax.random.split(train["key"])
         x = X[batch] + 0.1 * jax.random.normal(key, X[batch].shape)
         params, train["state"] = step(train["params"], train["state"], x, Y[batch])
@@ -197,6 +198,12 @@ def test_a_loop_without_its_parameters_starts_over(workspace, undisturbed):
 
 
 @slow
+def test_another_order_after_the_restart_causes_a_warning(workspace):
+    done = restart_trial(workspace, "reshuffles").kill_worker(FLAGS, step=18)
+    assert "the interrupted epoch has other batches" in done.stderr
+
+
+@slow
 def test_ignoring_the_restored_parameters_is_an_error(workspace):
     trial = restart_trial(workspace, "ignores")
     trial.terminate(FLAGS, step=17)
@@ -205,7 +212,7 @@ def test_ignoring_the_restored_parameters_is_an_error(workspace):
 
 
 @slow
-@pytest.mark.parametrize("mode", ["async", "fedavg", "diloco --sync-every 4"])
+@pytest.mark.parametrize("mode", ["async", "fedavg", "diloco --sync-every 4 --membership fixed"])
 def test_in_other_modes_a_killed_worker_continues_after_its_last_push(workspace, mode):
     trial = restart_trial(workspace)
     trial.kill_worker(f"--workers 2 --mode {mode}", step=16, checkpoints=0)

@@ -314,7 +314,7 @@ def test_with_other_workers_the_interrupted_epoch_starts_again(workspace):
 
 @slow
 @requires("jax")
-@pytest.mark.parametrize("mode", ["async", "fedavg", "diloco --sync-every 4"])
+@pytest.mark.parametrize("mode", ["async", "fedavg", "diloco --sync-every 4 --membership fixed"])
 def test_in_other_modes_a_killed_worker_continues_after_its_last_push(workspace, mode):
     trial = restart_trial(workspace, "jax")
     trial.kill_worker(f"--workers 2 --mode {mode}", step=32, checkpoints=0)

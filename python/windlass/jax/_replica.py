@@ -9,7 +9,8 @@ import jax.numpy as jnp
 import numpy as np
 from numpy.typing import NDArray
 
-from .._errors import refused
+from .. import _tree
+from .._errors import refused, warn
 from .._progress import Progress
 from .._replica import Kind, Named, Replica
 
@@ -35,6 +36,8 @@ class TreeReplica(Replica):
         self.rounds_parameters = any(self._dtype(name).itemsize < 4 for name in self.floats)
         self.progress: Progress | None = None
         self.is_finishing = False
+        # A hash of the first batch of the epoch in progress.
+        self.first_batch: str | None = None
 
     def _dtype(self, name: str) -> Any:
         leaf = self._leaves[self._places[name]]
@@ -97,6 +100,23 @@ class TreeReplica(Replica):
     def load_shared_state(self, state: bool, missed_steps: int) -> None:
         if not state and not self.is_finishing:
             raise TypeError("the script did not keep its latest parameters in the state= of its loop")
+
+    def own_state(self) -> str | None:
+        return self.first_batch
+
+    def load_own_state(self, state: str | None) -> None:
+        if None not in (state, self.first_batch) and state != self.first_batch:
+            warn(
+                "after the restart, the interrupted epoch has other batches than before, so some of its "
+                "examples are repeated and others are skipped",
+                hint="derive the order from the epoch number, as in jax.random.fold_in(key, epoch)",
+            )
+
+
+def digest(tree: Any) -> str:
+    """Returns a hash of the numbers in a pytree."""
+    arrays = (_to_numpy(leaf) for leaf in jax.tree_util.tree_leaves(tree) if _is_array(leaf))
+    return _tree.digest(array for array in arrays if array.dtype.kind != "O")
 
 
 def _is_array(leaf: Any) -> bool:

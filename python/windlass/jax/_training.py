@@ -14,7 +14,7 @@ from .._launcher import Launcher
 from .._replica import Kind, Named
 from .._strategies import Average, Updates, choose
 from ._exchange import Exchange
-from ._replica import TreeReplica
+from ._replica import TreeReplica, digest
 
 _END = object()
 
@@ -97,7 +97,7 @@ class Training:
         initial, self._initial = self._initial, None
         if initial is not None and self._is_restarted:
             stepped = self._replica.read(self._replica.floats)
-            if 4 * _distance(stepped, initial) < _distance(stepped, self._base):
+            if 2 * _distance(stepped, initial) < _distance(stepped, self._base):
                 raise refused(
                     "after the restart, the script continued from its initial parameters instead of the "
                     "restored ones",
@@ -130,7 +130,8 @@ class Training:
         self._wait()
         # A round must end within the epoch's last step, because only a step returns parameters.
         looks_ahead = self.strategy.launcher.is_federated
-        marked = _mark_last(iterable) if looks_ahead else zip(iterable, itertools.repeat(False))
+        items = self._hash_first(iterable) if self.exchange is not None else iterable
+        marked = _mark_last(items) if looks_ahead else zip(items, itertools.repeat(False))
         try:
             for batch in own_batches(self.strategy, marked, lambda item: _count_examples(item[0])):
                 data, self._ends_epoch = batch.data
@@ -144,6 +145,13 @@ class Training:
             raise
         finally:
             self._set_filler(False)
+            self._replica.first_batch = None
+
+    def _hash_first(self, iterable: Iterable[Any]) -> Iterator[Any]:
+        for number, item in enumerate(iterable):
+            if number == 0:
+                self._replica.first_batch = digest(item)
+            yield item
 
     def _set_filler(self, is_filler: bool) -> None:
         self._is_filler = is_filler
