@@ -92,7 +92,11 @@ def deliver(strategy: Strategy, open_epoch: Callable[[Cursor], Epoch]) -> Genera
         if cursor.is_skipped:
             _warn_about_skipping(strategy)
         else:
-            yield from _deliver_epoch(strategy, cursor, open_epoch(cursor))
+            # `windlass.steps` restores the generators before it reopens an epoch, which must not draw again.
+            is_restored = cursor.is_resumed and strategy.progress.target is None
+            with _random.preserved() if is_restored else contextlib.nullcontext():
+                epoch = open_epoch(cursor)
+            yield from _deliver_epoch(strategy, cursor, epoch)
     finally:
         strategy.progress.close_epoch(cursor)
 
@@ -104,7 +108,12 @@ def _deliver_epoch(strategy: Strategy, cursor: Cursor, epoch: Epoch) -> Iterator
     progress.reach(cursor)
     # After the run has stopped, an epoch has one batch: an empty one could raise in the script.
     is_first = True
-    while epoch.may_have_next() and (is_first or not strategy.is_over) and not strategy.is_finished:
+    while epoch.may_have_next() and (is_first or not strategy.is_over):
+        if strategy.is_finished:
+            raise refused(
+                "the script continues an epoch of a training that has finished",
+                hint="create all models and optimizers before the loop, and join with all of them at once",
+            )
         progress.reach(cursor)
         strategy.safe_point(Place.BATCH)
         if (batch := epoch.next()) is None:

@@ -103,7 +103,9 @@ class Connection:
         """Restarts the script, which then skips nothing."""
         warn(
             f"{reason}, so it starts again from its first step",
-            hint="to continue from the checkpoint, loop over windlass.epochs() or windlass.steps()",
+            hint="to continue from the checkpoint, loop over windlass.epochs() or windlass.steps(), and "
+            "create "
+            "all optimizers before that loop",
         )
         self.launcher.restart(start_over=True)
 

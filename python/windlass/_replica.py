@@ -44,7 +44,7 @@ class Replica(abc.ABC):
         """Copies the arrays into the tensors of these names, which keep their dtypes."""
 
     def wait_for_steps(self) -> None:  # noqa: B027, optional
-        """Waits for steps that run asynchronously, so that their collectives precede the script's next one."""
+        """Waits for asynchronous steps, so that their collectives precede the next one."""
 
     def read_all(self) -> Named:
         """Returns every tensor."""

@@ -30,6 +30,9 @@ class AverageTraining(Training):
     def __init__(self, strategy: Average, replica: TorchReplica) -> None:
         super().__init__(strategy, replica)
         self._structure = self._current_structure()
+        # The loaders that the latest batches came from, and whether a gradient has been computed on those.
+        self._advanced: set[object] = set()
+        self._has_used_batches = False
         # Whether `no_sync` has left gradients that are not averaged yet.
         self._has_local_gradients = False
         # The gradient tensors of the last exchange, and the optimizers that have stepped since.
@@ -46,12 +49,19 @@ class AverageTraining(Training):
             self.strategy.weights_loaded()
 
     def _weight(self) -> int:
-        return min((batch.examples for batch in self.batches.values()), default=1)
+        return min((batch.examples for batch in self._current_batches()), default=1)
+
+    def _current_batches(self) -> list[Batch]:
+        """Returns the batches of this step, without those of iterators that the script has only peeked at."""
+        return [batch for loader, batch in self.batches.items() if loader in self._advanced]
 
     def on_batch(self, loader: object, batch: Batch) -> None:
         if self._has_local_gradients and not batch.is_even:
             # So far, all batches had equal weights, which this one will not.
             self._exchange(weight=1)
+        if self._has_used_batches:
+            self._advanced, self._has_used_batches = set(), False
+        self._advanced.add(loader)
         super().on_batch(loader, batch)
 
     def backward(self, run_backward: Callable[[], None], loss: float | None) -> None:
@@ -62,8 +72,8 @@ class AverageTraining(Training):
         pairs = zip(parameters, before, strict=True)
         if all(p.grad is old and (old is None or old._version == version) for p, (old, version) in pairs):
             return
-        self._loss = loss
-        if self.is_accumulating and all(batch.is_even for batch in self.batches.values()):
+        self._loss, self._has_used_batches = loss, True
+        if self.is_accumulating and all(batch.is_even for batch in self._current_batches()):
             self.strategy.before_step()
             self._has_local_gradients = True
         else:

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 
 from .._batches import Epoch, StreamEpoch, deliver
-from .._errors import refused
+from .._errors import refused, warn
 from .._launcher import rank, worker_info, world_size
 from .._progress import Cursor
 from . import _group, _hooks
@@ -221,9 +221,19 @@ def _train(loader: PartitionedLoader, training: Training, completed: list[int]) 
             else:
                 if training.leader is not None:
                     training.leader.synchronize()
+                if delivered and not opened[0][1].has_trained:
+                    warn(
+                        "a loop over the loader did not train, and got only this worker's batches",
+                        hint="put it inside torch.no_grad() to get all batches; to train, call "
+                        "backward() in it",
+                    )
                 return
     finally:
         training.batches.pop(key, None)
         if opened and not opened[0][1].has_trained:
             training.on_untrained_epoch()
-    yield from loader.read_rest(opened[0][0])
+    training.unpartitioned_loops += 1
+    try:
+        yield from loader.read_rest(opened[0][0])
+    finally:
+        training.unpartitioned_loops -= 1

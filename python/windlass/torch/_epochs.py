@@ -52,12 +52,14 @@ class Fetcher:
     def __iter__(self) -> Iterator[list[int]]:
         return (indices.tolist() for indices in self._batches)
 
-    def draw_seed(self) -> None:
-        """Draws the seed of the loader's processes, as the original does before it draws its order."""
+    def draw_seed(self, is_repeated: bool = False) -> None:
+        """Draws the seed of the loader's processes, as the original does before it draws its order.
+
+        `is_repeated` means that the loader's generator has been restored to a state after this draw.
+        """
         if not self._has_workers:
-            seed = torch.empty((), dtype=torch.int64, device="cpu").random_(
-                generator=self._original.generator
-            )
+            generator = None if is_repeated else self._original.generator
+            seed = torch.empty((), dtype=torch.int64, device="cpu").random_(generator=generator)
             self._generator.manual_seed(int(seed) ^ rank())
         self._has_workers = self._original.persistent_workers
 
@@ -81,7 +83,7 @@ class IndexEpoch(Epoch):
         fetcher: Fetcher,
         dataset: Any,
     ) -> None:
-        fetcher.draw_seed()
+        fetcher.draw_seed(is_repeated=cursor.is_resumed and strategy.progress.target is None)
         if not isinstance(strategy, Average):
             steps, self.completed = independent_steps(batching.own(division, cursor.epoch), cursor.offset)
         elif division is Division.SHARED:

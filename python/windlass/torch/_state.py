@@ -53,8 +53,7 @@ class TrainingState:
         names = {id(parameter): name for name, parameter in self._replica.parameters().items()}
         found: list[tuple[tuple[Any, ...], Any]] = []
         for optimizer in self.optimizers():
-            groups = (tuple(names.get(id(p)) for p in group["params"]) for group in optimizer.param_groups)
-            key = (type(optimizer).__name__, *groups)
+            key = (type(optimizer).__name__, *_group_names(optimizer, names)[0])
             # Loading a scheduler can set the learning rate, so the optimizer comes after it.
             found += [((type(s).__name__, key), s) for s in _registry.schedulers_of(optimizer)]
             found.append((key, optimizer))
@@ -79,8 +78,12 @@ class TrainingState:
             }
         finally:
             self.is_busy = False
+        names = {id(parameter): name for name, parameter in self._replica.parameters().items()}
         return {
             "objects": objects,
+            "groups": {
+                k: _group_names(o, names) for k, o in self._objects().items() if isinstance(o, Optimizer)
+            },
             "steps": self._steps,
             "requires_grad": {name: p.requires_grad for name, p in self._replica.parameters().items()},
             "training": [module.training for root in self._replica.modules for module in root.modules()],
@@ -96,6 +99,8 @@ class TrainingState:
         for key, (_, is_in_use, _) in state["objects"].items():
             if is_in_use and key not in objects:
                 raise TypeError(f"the script has not created the {key[0]} that it used before the restart")
+        for key in state["groups"].keys() & objects.keys():
+            _add_missing_groups(objects[key], state["groups"][key], parameters)
         restored = [(objects[key], *saved) for key, saved in state["objects"].items() if key in objects]
         self.is_busy = True
         try:
@@ -136,6 +141,19 @@ class TrainingState:
                 f"resuming after {steps} steps without advancing the learning rate scheduler",
                 hint="if the scheduler steps after every batch, pass it to join() as scheduler=",
             )
+
+
+def _group_names(optimizer: Optimizer, names: dict[int, str]) -> list[list[str | None]]:
+    return [[names.get(id(parameter)) for parameter in group["params"]] for group in optimizer.param_groups]
+
+
+def _add_missing_groups(optimizer: Optimizer, groups: list[list[str]], parameters: dict[str, Any]) -> None:
+    """Adds the parameter groups that the script added in the epochs that it has now skipped."""
+    own = _group_names(optimizer, {id(parameter): name for name, parameter in parameters.items()})
+    if own != groups[: len(own)] or any(name not in parameters for group in groups for name in group):
+        raise TypeError(f"{type(optimizer).__name__} has other parameters than before the restart")
+    for group in groups[len(own) :]:
+        optimizer.add_param_group({"params": [parameters[name] for name in group]})
 
 
 def _advance(schedulers: list[Any], steps: int) -> None:

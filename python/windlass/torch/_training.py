@@ -28,6 +28,8 @@ class Training:
         self.is_accumulating = False
         # The current batch of each loader that the script is iterating over.
         self.batches: dict[object, Batch] = {}
+        # The loops that get all of their data because they did not train on their first batch.
+        self.unpartitioned_loops = 0
         self.schedule_check: ScheduleCheck | None = None
         self._has_loader = False
         self._uncounted_examples = 0
@@ -71,7 +73,14 @@ class Training:
                 hint="pass all models and optimizers, as in join([generator, critic], [optimizer1, "
                 "optimizer2])",
             )
-        return any(id(parameter) in own for parameter in parameters)
+        is_own = any(id(parameter) in own for parameter in parameters)
+        if is_own and self.unpartitioned_loops and not self.batches:
+            raise refused(
+                "the script trains in a loop that did not call backward() for its first batch, so Windlass "
+                "gave every worker all of its data",
+                hint="pass the loader to windlass.torch.join(), instead of using `python -m windlass`",
+            )
+        return is_own
 
     def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
         """Called before an optimizer of the model steps. Returns the closure to step with."""

@@ -14,7 +14,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data import DataLoader
 
 from .. import _session
-from .._errors import refused, warn
+from .._errors import warn
 from .._launcher import launcher
 from . import _group, _hooks, _join, _registry
 from ._data import PartitionedLoader
@@ -134,13 +134,6 @@ def _join_if_new(loader: DataLoader[Any] | None = None) -> None:
     # In a training, an optimizer of plain tensors, such as adversarial inputs, is the worker's own business.
     if training is not None and all(id(p) in known or not isinstance(p, nn.Parameter) for p in parameters):
         return
-    if training is not None and training.batches:
-        raise refused(
-            "the script creates an optimizer for new parameters in the middle of an epoch, so Windlass "
-            "cannot "
-            "tell what is being trained",
-            hint="call windlass.torch.join() with all models and optimizers",
-        )
     _join.finish()
     # The optimizers of earlier trainings may be garbage that would be collected at different times.
     del training

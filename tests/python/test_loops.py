@@ -1,0 +1,109 @@
+"""Unusual loops over a PyTorch loader either match one process, or say why they do not."""
+
+import re
+import sys
+
+import pytest
+from workspace import requires
+
+pytestmark = requires("torch")
+
+SETUP = """
+import os, sys, time, torch, windlass, windlass.torch
+torch.manual_seed(0)
+model = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.Linear(3, 1))
+optimizer = torch.optim.Adam(model[1].parameters(), lr=0.1)
+loader = torch.utils.data.DataLoader(torch.randn(45, 3), batch_size=8 // windlass.size())
+
+def step(x):
+    optimizer.zero_grad()
+    model(x).square().mean().backward()
+    optimizer.step()
+"""
+JOIN = "loader = windlass.torch.join(model, optimizer, loader)\n"
+SCHEDULE = """
+scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 2 * len(loader))
+{join}
+for x in loader:
+    step(x)
+    scheduler.step()
+"""
+# The first layer joins the optimizer in epoch 1. Worker 1 is killed in epoch 3, once a checkpoint exists.
+UNFREEZING = """
+for epoch in windlass.epochs(5):
+    if epoch == 1:
+        optimizer.add_param_group({"params": model[0].parameters(), "lr": 0.01})
+    if (windlass.rank(), epoch) == (1, 3) and not os.path.exists("killed"):
+        while not os.path.exists("run/checkpoints/checkpoint-00000002/manifest"):
+            time.sleep(0.05)
+        open("killed", "w")
+        os.kill(os.getpid(), 9)
+    print("epoch", epoch)
+    for x in loader:
+        model.zero_grad()
+        step(x)
+windlass.torch.finish(model)
+print("result", *torch.nn.utils.parameters_to_vector(model.parameters()).tolist())
+"""
+
+
+def run_unchanged(workspace, source, code):
+    workspace.write(SETUP + source)
+    command = [
+        *"windlass train --workers 2 --servers 1 --".split(),
+        sys.executable,
+        "-m",
+        "windlass",
+        "script.py",
+    ]
+    return workspace.run(*command, code=code)
+
+
+def test_training_in_a_loop_that_got_all_data_is_an_error(workspace):
+    source = "batches = iter(loader)\nstep(torch.cat([next(batches), next(batches)]))"
+    assert re.search("all of its data\nhint: .*join", run_unchanged(workspace, source, 5).stderr)
+
+
+def test_a_new_model_can_follow_an_abandoned_epoch_but_the_epoch_cannot_continue(workspace):
+    source = """
+batches = iter(loader)
+step(next(batches))
+model = torch.nn.Linear(3, 1)
+optimizer = torch.optim.SGD(model.parameters())
+step(torch.ones(1, 3))
+print("second training")
+next(batches)
+"""
+    done = run_unchanged(workspace, source, 5)
+    assert "second training" in done.stdout
+    assert "an epoch of a training that has finished" in done.stderr
+
+
+@pytest.mark.parametrize("is_unchanged", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_a_schedule_over_the_unpartitioned_loader_is_an_error(workspace, is_unchanged):
+    if is_unchanged:
+        done = run_unchanged(workspace, SCHEDULE.format(join=""), 5)
+    else:
+        done = workspace.train(SETUP + SCHEDULE.format(join=JOIN), "--workers 2", code=5)
+    assert re.search("CosineAnnealingLR .* 12 batches of all workers.*\nhint: ", done.stderr)
+
+
+def test_a_loop_that_does_not_train_gets_all_data_or_a_warning(workspace):
+    source = """
+with torch.no_grad():
+    print("examples", sum(map(len, loader)))
+print("partitioned", sum(map(len, loader)))
+"""
+    done = workspace.train(SETUP + JOIN + source, "--workers 2")
+    assert "examples 45\npartitioned 24\n" in done.stdout
+    assert "got only this worker's batches" in done.stderr
+
+
+def test_parameter_groups_added_in_skipped_epochs_are_restored(workspace):
+    def result(done):
+        return [float(word) for word in re.search("result (.*)", done.stdout)[1].split()]
+
+    source = SETUP + JOIN + UNFREEZING
+    done = workspace.train(source, "--workers 2 --checkpoint-every 14steps")
+    assert re.findall(r"epoch (\d)", done.stdout)[-4:] in (["2", "2", "3", "4"], ["3", "2", "3", "4"])
+    assert result(done) == pytest.approx(result(workspace.run(*workspace.write(source))), abs=1e-5)
