@@ -179,7 +179,7 @@ mod tests {
         assert_eq!(error("momentum:mu=0.9,mu=0.8"), "mu is specified twice for optimizer momentum");
         assert_eq!(
             error("fedadagrad:beta2=0.9"),
-            "optimizer fedadagrad has no setting \"beta2\"; hint: its settings are beta1, tau"
+            "optimizer fedadagrad has no setting \"beta2\"; hint: its settings are beta1, tau, v0"
         );
         assert!(error("fedadam:weight_decay=0.1").contains("its settings are beta1, beta2, tau"));
         for text in

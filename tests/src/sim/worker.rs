@@ -245,6 +245,8 @@ impl World<'_> {
                 }
             }
             Body::Stop(stop) => self.worker_stopped(worker, format!("the run has ended: {stop:?}")),
+            // Only scripts stop on request.
+            Body::Stopping => {}
             Body::Refused(reason) => self.worker_stopped(worker, reason.to_string()),
             other => panic!("{worker} is told {other:?}"),
         }

@@ -108,13 +108,16 @@ fn the_line_before_the_manifest_is_taken_in_one_spelling_only() {
     let (head, body) = bytes.split_at(line);
     let head = std::str::from_utf8(head).unwrap();
     let words: Vec<&str> = head.split(' ').collect();
-    assert_eq!(words[..3], ["windlass", "checkpoint", "1"]);
+    assert_eq!(words[..3], ["windlass", "checkpoint", "2"]);
     assert_eq!(words[3], (body.len() - 1).to_string());
     let with = |place: usize, word: &str| {
         let mut words = words.clone();
         words[place] = word;
         words.join(" ")
     };
+    // Without a script's state, format 1 differs only in its number.
+    store.put(&manifest_file(2), &[with(2, "1").as_bytes(), body]).unwrap();
+    Checkpoint::open(&(store.clone() as Arc<dyn Store>), 2).unwrap().verify().unwrap();
     let spellings = [
         (with(2, "3"), "the manifest has format \"3\", but this version of Windlass reads formats 1 to 2"),
         (with(2, "01"), "the manifest has format \"01\""),
