@@ -48,9 +48,11 @@ def load_into(replica: Replica, path: Path, required: list[str]) -> None:
     own = replica.read_all()
     # torch.compile adds this to every name.
     stored = {name if name in own else name.replace("_orig_mod.", ""): a for name, a in stored.items()}
-    known = own.keys() | replica.state_dict().keys()
+    saved = replica.state_dict().keys()
+    known = own.keys() | saved
     problems = [f"has the tensor {name}, which the model lacks" for name in stored if name not in known]
-    problems += [f"lacks the tensor {name}" for name in required if name not in stored]
+    # No model file has the buffers that are not persistent.
+    problems += [f"lacks the tensor {name}" for name in required if name in saved and name not in stored]
     loaded = {name: _as_complex(stored[name], like) for name, like in own.items() if name in stored}
     problems += [
         f"has {name} of shape {list(array.shape)}, but the model expects {list(own[name].shape)}"
