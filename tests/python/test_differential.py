@@ -97,7 +97,7 @@ def check_generated(workspace, capsys, seeds, workers, kills):
     assert all(seed in were_killed or f"{seed}:kill" in raised for seed in killed)
 
 
-@pytest.mark.parametrize("workers", [2, 3])
+@pytest.mark.parametrize("workers", [pytest.param(2, marks=pytest.mark.slow), 3])
 def test_scripts_that_join_match_one_process(workspace, workers):
     check_handwritten(workspace, "joined", list(cases(joined)), workers)
 

@@ -224,12 +224,10 @@ def test_a_plain_loop_skips_what_is_done(workspace, undisturbed):
     assert "windlass.epochs" in done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "after_epoch",
-    [
-        "print('mean loss', sum(losses) / len(losses))",
-        pytest.param("if not losses: break", marks=pytest.mark.slow),
-    ],
+    ["print('mean loss', sum(losses) / len(losses))", "if not losses: break"],
     ids=["raises", "leaves"],
 )
 def test_a_plain_loop_that_cannot_skip_starts_over(workspace, undisturbed, after_epoch):
@@ -266,7 +264,7 @@ def test_a_script_with_its_own_checkpoint_skips_nothing(workspace):
 @pytest.mark.parametrize(
     ("flags", "pushed_steps"),
     [
-        ("--mode async", FAULT_STEP + 1),
+        pytest.param("--mode async", FAULT_STEP + 1, marks=pytest.mark.slow),
         ("--mode fedavg", 10),
         pytest.param("--mode diloco --sync-every 4 --membership fixed", 16, marks=pytest.mark.slow),
     ],
@@ -283,6 +281,7 @@ def test_outside_sync_only_the_killed_worker_restarts_after_its_last_push(worksp
     assert_same_weights(trial)
 
 
+@pytest.mark.slow
 def test_in_diloco_the_killed_worker_rejoins_at_the_round_that_the_others_have_reached(workspace):
     trial = trial_of(workspace, WITHOUT_ROLLBACK)
     trial.kill_worker("--workers 2 --mode diloco --sync-every 4", step=FAULT_STEP, checkpoints=0)

@@ -156,7 +156,7 @@ def assert_matches_fedavg(trial, workers, training=0, server_update=lambda name,
     ("flags", "share"),
     [
         ("--mode async", "auto"),
-        ("--mode async", "updates"),
+        pytest.param("--mode async", "updates", marks=pytest.mark.slow),
         ("--mode diloco --sync-every 5", "auto"),
         ("--mode fedavg", "auto"),
         pytest.param("--mode ssp", "auto", marks=pytest.mark.slow),
@@ -197,7 +197,8 @@ def test_fedavg_weights_unequal_clients_by_their_examples(workspace):
     assert_matches_fedavg(trial, 3)
 
 
-@pytest.mark.parametrize("labels", ["targets", pytest.param("argument", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("labels", ["targets", "argument"])
 def test_shards_give_each_client_two_labels(workspace, labels):
     trial = run_federated(workspace, 2, "--partition shards:2", labels=labels)
     assert [len({row % 4 for row in rows}) for rows in partitions(trial, 2)] == [2, 2]
@@ -209,6 +210,7 @@ def test_a_partition_by_label_requires_labels(workspace):
     assert "labels=" in error_of(workspace, loop("pass"), "--mode fedavg --workers 2 --partition shards:2")
 
 
+@pytest.mark.slow
 def test_fedadam_matches_one_process(workspace):
     moments = {}
 
@@ -227,8 +229,12 @@ def test_fedadam_matches_one_process(workspace):
     [
         "with torch.no_grad(): model[0].weight.clamp_(-0.1, 0.1)",
         pytest.param("model[0].weight.data.clamp_(-0.1, 0.1)", marks=pytest.mark.slow),
-        "optimizer = adam(model)",
-        "optimizer.load_state_dict(sgd(model).state_dict())",
+        pytest.param("optimizer = adam(model)", marks=pytest.mark.slow),
+        pytest.param(
+            "state = {0: {'momentum_buffer': torch.ones(7, 5)}}; "
+            "optimizer.load_state_dict({**optimizer.state_dict(), 'state': state})",
+            marks=pytest.mark.slow,
+        ),
     ],
     ids=["edit", "edit-through-data", "second-optimizer", "optimizer-state"],
 )
@@ -240,7 +246,9 @@ def test_sharing_gradients_rejects_what_the_servers_would_miss(workspace, after_
 @pytest.mark.parametrize(
     "after_step",
     [
-        "optimizer.param_groups[0]['lr'] = 0.01 * loss(model, x, y).item()",
+        pytest.param(
+            "optimizer.param_groups[0]['lr'] = 0.01 * loss(model, x, y).item()", marks=pytest.mark.slow
+        ),
         "model[0].weight.data += 0.001 * torch.randn(7, 5)",
         pytest.param(
             "loss(model, x, y).backward(); model[0].weight.grad += x.mean(0); optimizer.step()",
@@ -269,9 +277,9 @@ def test_at_the_target_all_workers_stop_together_and_the_script_runs_to_its_end(
 model = network()
 optimizer = sgd(model, lr=0.01)
 evaluate = lambda model: 1 / (1 + validation_loss(model))
-loader = windlass.torch.join(model, optimizer, batches(dataset(600)), evaluate=evaluate)
+loader = windlass.torch.join(model, optimizer, batches(dataset(3600)), evaluate=evaluate)
 steps = 0
-for epoch in {epochs}(2000):
+for epoch in {epochs}(100):
     for batch in loader:
         train(model, optimizer, [batch])
         steps += 1
@@ -279,8 +287,8 @@ windlass.torch.finish(model)
 faults.save({{**model.state_dict(), "steps": steps, "accuracy": evaluate(model)}})
 """
     trial = Trial(workspace, workspace.write(source))
-    trial.run("--workers 2 --target 0.8")
-    assert 0 < trial.result()["steps"] < 2000 * 50
+    trial.run("--workers 2 --target 0.8 --evaluate-every 600")
+    assert 0 < trial.result()["steps"] < 100 * 300
     assert trial.result()["accuracy"] > 0.75
     assert_identical(trial.result(1), trial.result(0))
     np.testing.assert_array_equal(workspace.model()["0.weight"], trial.result()["0.weight"])
