@@ -181,3 +181,11 @@ fn a_full_disk_ends_no_run_that_has_to_write_down_where_its_shards_are() {
         assert_eq!(played.counts.of("rolled back"), 0, "{config}");
     }
 }
+
+#[test]
+fn a_publication_waits_for_the_cut_of_a_checkpoint() {
+    // In these runs a worker publishes while one shard still lacks a push that the checkpoint holds.
+    for seed in [2026, 2860] {
+        windlass_tests::sim::scripts::verified(&windlass_tests::sim::scripts::Config::drawn(seed), false);
+    }
+}

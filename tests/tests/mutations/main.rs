@@ -21,7 +21,7 @@ const SEEDS: &str = "0..8000";
 /// does not end.
 const HUNT_WITHIN: Duration = Duration::from_secs(900);
 /// These the hunt has to notice by itself.
-const BY_THE_HUNT: [&str; 49] = [
+const BY_THE_HUNT: [&str; 48] = [
     // The duplicate check.
     "duplicate-taken",
     // The order of acknowledgement.
@@ -79,7 +79,6 @@ const BY_THE_HUNT: [&str; 49] = [
     "checkpoint-of-the-last-publication",
     "checkpoint-signal-late",
     "rollback-before-the-checkpoint",
-    "assigned-during-a-cut",
     "published-before-assigned",
     "old-upload-taken",
     "trailing-pushes-dropped",
@@ -93,7 +92,8 @@ const BY_THE_HUNT: [&str; 49] = [
 const TESTS: [&str; 4] = ["equalities", "federated", "scenarios", "checkpoints"];
 /// These the hunt does not notice within its seeds, and is not asked about: the rule and the program that
 /// notices.
-const BY_TESTS: [(&str, &str); 12] = [
+const BY_TESTS: [(&str, &str); 13] = [
+    ("assigned-during-a-cut", "checkpoints"),
     ("conclusion-forgotten", "scenarios"),
     ("departed-not-voided", "scenarios"),
     ("first-shard-believed", "scenarios"),
