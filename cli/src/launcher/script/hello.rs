@@ -6,7 +6,7 @@ use serde::Serialize;
 use windlass_common::codec::Codec;
 use windlass_common::plan::{Every, Membership, Mode, Plan, Share};
 
-use super::ScriptOptions;
+use super::options::ScriptOptions;
 use crate::args::ModeName;
 
 /// The launcher's first message to a process.

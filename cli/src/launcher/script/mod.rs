@@ -5,6 +5,7 @@
 
 mod evaluator;
 mod hello;
+mod options;
 mod requests;
 mod resources;
 mod socket;
@@ -21,7 +22,6 @@ use windlass_common::plan::Plan;
 use windlass_transport::Role;
 
 use super::children::{Children, Program, name_of};
-use super::options::LaunchOptions;
 use super::rendezvous::{LocalRank, Node};
 use super::signals::Interrupts;
 use crate::config::ModelSpec;
@@ -29,53 +29,17 @@ use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::run_dir::MODEL_FILE;
 use evaluator::ScriptEvaluator;
 use hello::Hello;
+pub(super) use options::ScriptOptions;
 use requests::Requests;
 use socket::Sockets;
 pub(super) use socket::{Admission, Declared};
 
 /// The environment variable through which a script finds the launcher. It holds the path of a socket.
 const SOCKET_VARIABLE: &str = "WINDLASS";
-/// The environment variable that holds [`LaunchOptions::modules_file`].
+/// The environment variable that names the file in which scripts list the modules that they import.
 const MODULES_VARIABLE: &str = "WINDLASS_MODULES_FILE";
 /// The environment variable that holds the run's seed.
 const SEED_VARIABLE: &str = "WINDLASS_SEED";
-
-/// What a script's processes need to know besides the plan.
-#[derive(Clone, Debug, Default)]
-pub(super) struct ScriptOptions {
-    /// The model file that the script starts from.
-    init_from: Option<PathBuf>,
-    /// Whether this launch extends a finished run, whose result is `init_from`.
-    extends: bool,
-    node: Option<Node>,
-    restarts: u32,
-    modules_file: Option<PathBuf>,
-    client_updates: Option<u64>,
-}
-
-impl ScriptOptions {
-    /// The options of a script that starts from its own parameters.
-    pub(super) fn new(launch: &LaunchOptions) -> Self {
-        Self {
-            init_from: None,
-            extends: false,
-            node: launch.node.clone(),
-            restarts: launch.restarts,
-            modules_file: launch.modules_file.clone(),
-            client_updates: launch.client_updates,
-        }
-    }
-
-    /// Starts from this model file, if there is one.
-    pub(super) fn with_init_from(self, init_from: Option<PathBuf>) -> Self {
-        Self { init_from, ..self }
-    }
-
-    /// Starts from the result of the finished run in this directory.
-    pub(super) fn extending(self, run: &Path) -> Self {
-        Self { init_from: Some(run.join(MODEL_FILE)), extends: true, ..self }
-    }
-}
 
 /// A script, and the sockets through which its processes reach the launcher.
 #[derive(Debug)]

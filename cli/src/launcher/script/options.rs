@@ -1,0 +1,44 @@
+//! Describes how a script is launched.
+
+use std::path::{Path, PathBuf};
+
+use crate::launcher::options::LaunchOptions;
+use crate::launcher::rendezvous::Node;
+use crate::run_dir::MODEL_FILE;
+
+/// What a script's processes need to know besides the plan.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ScriptOptions {
+    /// The model file that the script starts from.
+    pub(super) init_from: Option<PathBuf>,
+    /// Whether this launch extends a finished run, whose result is `init_from`.
+    pub(super) extends: bool,
+    pub(super) node: Option<Node>,
+    pub(super) restarts: u32,
+    pub(super) modules_file: Option<PathBuf>,
+    pub(super) client_updates: Option<u64>,
+}
+
+impl ScriptOptions {
+    /// The options of a script that starts from its own parameters.
+    pub(crate) fn new(launch: &LaunchOptions) -> Self {
+        Self {
+            init_from: None,
+            extends: false,
+            node: launch.node.clone(),
+            restarts: launch.restarts,
+            modules_file: launch.modules_file.clone(),
+            client_updates: launch.client_updates,
+        }
+    }
+
+    /// Starts from this model file, if there is one.
+    pub(crate) fn with_init_from(self, init_from: Option<PathBuf>) -> Self {
+        Self { init_from, ..self }
+    }
+
+    /// Starts from the result of the finished run in this directory.
+    pub(crate) fn extending(self, run: &Path) -> Self {
+        Self { init_from: Some(run.join(MODEL_FILE)), extends: true, ..self }
+    }
+}
