@@ -68,6 +68,13 @@ class Replica(abc.ABC):
             TypeError: If the state does not fit the script's objects.
         """
 
+    def can_rewind(self, state: Any, replays_epochs: bool) -> bool:
+        """Whether `rewind_shared_state` is possible, given whether skipped epochs run again."""
+        return False
+
+    def rewind_shared_state(self, state: Any, steps: int) -> None:  # noqa: B027, optional
+        """Restores `shared_state` for a script that resumes at an earlier step than it was captured at."""
+
     def own_state(self) -> Any:
         """Like `shared_state`, for what differs between workers. Global generators are saved anyway."""
         return None

@@ -30,7 +30,12 @@ class Client:
     def assigned(self) -> list[int]: ...
     def pull(self, values: NDArray[np.float32]) -> int | None: ...
     def push(
-        self, gradient: NDArray[np.float32], examples: int, loss: float, of_client: int, lr: float | None = None
+        self,
+        gradient: NDArray[np.float32],
+        examples: int,
+        loss: float,
+        of_client: int,
+        lr: float | None = None,
     ) -> None: ...
     def push_from(self, variable: int, gradient: NDArray[np.float32], examples: int, lr: float) -> None: ...
     def push_pull(

@@ -1,11 +1,12 @@
 """What a PyTorch script trains after a worker or a server is killed, or its run is stopped and resumed."""
 
 import re
+import shutil
 
 import numpy as np
 import pytest
 from faults import Trial, assert_identical
-from workspace import Workspace, requires
+from workspace import Workspace, requires, until
 
 pytestmark = requires("torch")
 
@@ -292,3 +293,35 @@ def test_in_diloco_the_killed_worker_rejoins_at_the_round_that_the_others_have_r
     assert rows_by_epoch(survivor + restarted)[-1] == list(range(80))
     assert [record["lr"] for record in restarted] == [record["lr"] for record in survivor[first:]]
     assert_same_weights(trial)
+
+
+def test_a_run_resumed_from_an_older_checkpoint_repeats_the_steps_with_their_learning_rates(workspace):
+    source = f"""{SETUP}
+import time
+loader = windlass.torch.join(model, optimizer, loader, share="gradients")
+for epoch in windlass.epochs(5):
+    for batch, rows in enumerate(loader):
+        if epoch == 3 and not os.path.exists("resumed"):
+            open("crashed", "w")
+            while True: time.sleep(1)
+        train(20 * epoch + batch, rows)
+        if (epoch, batch) == (0, 5) and not os.path.exists("resumed"):
+            os.system("windlass checkpoint now run")
+print("last epoch", scheduler.last_epoch)
+"""
+    script = workspace.write(source)
+    env = Trial(workspace, script, "run").env
+    launcher = workspace.start(
+        *"windlass train --run-dir run --workers 1 --keep 9 --".split(), *script, env=env
+    )
+    launcher.until((workspace.path / "crashed").exists)
+    launcher.kill()
+    launcher.wait()
+    until(lambda: workspace.run(*"windlass checkpoint now run".split(), code=None).returncode)
+    # Server 0 may have saved a last checkpoint when it lost its launcher.
+    for newer in sorted(workspace.path.glob("run/checkpoints/checkpoint-*"))[2:]:
+        shutil.rmtree(newer)
+    (workspace.path / "resumed").touch()
+    done = workspace.run(*"windlass train --resume run --".split(), *script, env=env)
+    assert "last epoch 100" in done.stdout
+    assert workspace.summary()["steps"] == 100

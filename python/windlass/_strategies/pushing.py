@@ -110,9 +110,13 @@ class Pushing(Strategy):
             self.replica.load_released_state(self._local.released_optimizer_file, steps)
 
     def _head_for(self, position: Position, snapshot: dict[str, Any]) -> None:
+        position, rewinds = self._match_snapshot(position, snapshot)
+
         def on_arrival() -> None:
             self.connection.is_skipping = False
-            if snapshot.get("shared") is not None:
+            if rewinds:
+                self.replica.rewind_shared_state(snapshot["shared"], position.steps)
+            elif snapshot.get("shared") is not None:
                 missed = max(position.steps - Position(*snapshot["position"]).steps, 0)
                 self.replica.load_shared_state(snapshot["shared"], missed)
             if snapshot.get("rank") == self.launcher.rank:
@@ -123,6 +127,25 @@ class Pushing(Strategy):
         saved = _tree.loads(snapshot["progress"]) | {"cursors": {}} if snapshot else None
         self.connection.is_skipping = True
         self.progress.head_for(Target(position, saved, on_arrival, self.connection.start_over))
+
+    def _match_snapshot(self, position: Position, snapshot: dict[str, Any]) -> tuple[Position, bool]:
+        """Returns the position to continue at, and whether the snapshot must be taken back to it."""
+        later = Position(*snapshot["position"]) if snapshot.get("rank") == self.launcher.rank else None
+        if later is None or later.place == Place.FINISH or later.steps < position.steps:
+            return position, False
+        if later.steps == position.steps:
+            # A snapshot from after the push may include the end of the epoch, which must not be repeated.
+            return later, False
+        # The run resumes from a checkpoint that is older than the snapshot.
+        has_objects = any(_tree.loads(snapshot["progress"])["objects"])
+        if not has_objects and self.replica.can_rewind(snapshot["shared"], replays_epochs=not position.loops):
+            return position, True
+        warn(
+            f"the script's state is {later.steps - position.steps} steps newer than the checkpoint on worker "
+            f"{self.launcher.rank}, so these steps are not repeated",
+            hint="a shorter `--checkpoint-every` loses less",
+        )
+        return later, False
 
     def _catch_up(self) -> None:
         """Undoes what a restarted script has loaded again, such as its pretrained weights."""

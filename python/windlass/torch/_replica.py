@@ -115,6 +115,13 @@ class TorchReplica(Replica):
     def load_shared_state(self, state: Any, missed_steps: int) -> None:
         self.state.restore(state, missed_steps)
 
+    def can_rewind(self, state: Any, replays_epochs: bool) -> bool:
+        # A scheduler that steps once per epoch can only be advanced by the script.
+        return replays_epochs or not state["has_epoch_schedulers"]
+
+    def rewind_shared_state(self, state: Any, steps: int) -> None:
+        self.state.rewind(state, steps)
+
     def own_state(self) -> Any:
         buffers = {} if self._averages_buffers else self._buffers()
         return buffers, [generator.get_state() for generator in _loader_generators()]

@@ -85,6 +85,11 @@ class TrainingState:
                 k: _group_names(o, names) for k, o in self._objects().items() if isinstance(o, Optimizer)
             },
             "steps": self._steps,
+            "has_epoch_schedulers": any(
+                not self.steps_with_optimizer(scheduler)
+                for optimizer in self.optimizers()
+                for scheduler in _registry.schedulers_of(optimizer)
+            ),
             "requires_grad": {name: p.requires_grad for name, p in self._replica.parameters().items()},
             "training": [module.training for root in self._replica.modules for module in root.modules()],
         }
@@ -119,6 +124,17 @@ class TrainingState:
         modules = [module for root in self._replica.modules for module in root.modules()]
         for module, is_training in zip(modules, state["training"], strict=False):
             module.training = is_training
+
+    def rewind(self, state: dict[str, Any], steps: int) -> None:
+        """Restores only the optimizers' moments, and advances the schedulers from their beginning."""
+        objects = self._objects()
+        for key in state["objects"].keys() & objects.keys():
+            value, (state_dict, _, steps_with_optimizer) = objects[key], state["objects"][key]
+            if steps_with_optimizer:
+                _advance([value], steps)
+            elif isinstance(value, Optimizer) and state_dict["state"]:
+                value.load_state_dict(value.state_dict() | {"state": state_dict["state"]})
+        self._steps, self.restores = steps, self.restores + 1
 
     def restore_released(self, file: Path, steps: int) -> None:
         """Resumes after this many steps, with the optimizer file of plan format 3 if there is one."""
