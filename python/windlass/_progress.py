@@ -9,7 +9,7 @@ import enum
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from . import _objects
+from . import _objects, _random
 from ._errors import refused
 
 
@@ -67,6 +67,8 @@ class Loop:
     is_running: bool = True
     # Whether the script has left it with `break`.
     is_broken: bool = False
+    # The global generators as of the start of the current epoch, from which the script may draw its order.
+    random: dict[str, Any] | None = None
 
 
 class Target(NamedTuple):
@@ -147,6 +149,7 @@ class Progress:
             "cursors": {cursor.epoch: (cursor.offset, cursor.details) for cursor in cursors},
             "untrained": self._untrained | (self._cursors.keys() - {cursor.epoch for cursor in cursors}),
             "objects": self.capture_objects(),
+            "random": None if self.loop is None else self.loop.random,
         }
 
     def capture_objects(self) -> list[Any]:
@@ -199,6 +202,9 @@ class Progress:
         # At `FINISH`, the script has been changed to train for longer.
         if self.target is not None and self.target.position.place != Place.BATCH:
             self.arrive()
+        elif self.target is not None and (random := (self.target.saved or {}).get("random")) is not None:
+            _random.restore(random)
+        loop.random = None if loop.counts_steps else _random.capture()
 
     def open_epoch(self) -> Cursor:
         """Returns the cursor for the next iteration over a training loader. `close_epoch` must follow."""
