@@ -129,7 +129,7 @@ def _restore_sequence(value: Any, kind: str, contents: list[Any]) -> Any:
 def _capture_jax_array(array: Any) -> tuple[str, Any]:
     import jax
 
-    if jax.dtypes.issubdtype(array.dtype, jax.dtypes.prng_key):
+    if jax.numpy.issubdtype(array.dtype, jax.dtypes.prng_key):
         return "key", (np.asarray(jax.random.key_data(array)), str(jax.random.key_impl(array)))
     # NumPy has no portable name for bfloat16 and the 8-bit floats, and float32 holds them exactly.
     host = np.asarray(array)

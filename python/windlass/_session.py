@@ -17,7 +17,7 @@ from ._replica import Replica
 from ._strategies import Average, Gradients, Skipped, Strategy, Updates
 from ._strategies.checkpoint import FINAL_STATE_FILE
 from ._variables import Variables
-from ._windlass import WindlassError
+from ._windlass import Refused, WindlassError
 
 _STRATEGIES: dict[str, type[Strategy]] = {"average": Average, "updates": Updates, "gradients": Gradients}
 
@@ -112,7 +112,7 @@ def _connect(
     assert link is not None
     variables = Variables(replica, share, link.is_released_format)
     if link.init_from is not None:
-        _model_file.load_into(replica, Path(link.init_from), variables.names)
+        _load_initial_model(link, replica, variables, Path(link.init_from))
     values = variables.pack(replica, variables.empty())
     if link.is_evaluator:
         _serve_evaluations(link, replica, variables, values, evaluate)
@@ -130,6 +130,17 @@ def _connect(
     _exit.on_error = _start_over_if_skipping
     atexit.register(_leave, os.getpid())
     return Connection(link, client, variables, share, optimizer)
+
+
+def _load_initial_model(link: Launcher, replica: Replica, variables: Variables, path: Path) -> None:
+    try:
+        _model_file.load_into(replica, path, variables.names)
+    except Refused:
+        if link.extends:
+            # The launcher rejects this declaration, and says how the model differs from the run's.
+            values = variables.pack(replica, variables.empty())
+            link.join(variables.declared, values, "another model", share=link.share)
+        raise
 
 
 def _update_rules(variables: Variables, optimizer: ServerOptimizer | None) -> list[dict[str, Any]]:

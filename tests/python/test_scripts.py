@@ -144,6 +144,23 @@ def test_timed_local_steps_do_not_wait_for_a_dead_worker(workspace):
     assert len({push["incarnation"] for push in workspace.events("applied") if push["worker"] == 1}) > 1
 
 
+def test_an_elastic_run_may_finish_before_a_killed_worker_returns(workspace):
+    script = """
+    import os, time, numpy as np, windlass
+    while windlass.rank() == 1 and os.path.exists("killed") and not os.path.exists("run/model.safetensors"):
+        time.sleep(0.05)
+    run = windlass.join({"w": np.zeros(2)})
+    for step in range(4):
+        if (windlass.rank(), step) == (1, 2):
+            open("killed", "w")
+            os.kill(os.getpid(), 9)
+        run.share([run.arrays()[0] + 1], examples=1)
+    """
+    done = workspace.train(script, "--workers 2 --membership elastic --connect-timeout 3")
+    assert "the run finished before worker 1 had restarted" in done.stderr
+    assert workspace.model()["w"].tolist() == [4, 4]
+
+
 @pytest.mark.parametrize("codec", ["int8", "topk:5%"])
 def test_the_final_parameters_are_exact_with_a_lossy_codec(workspace, codec):
     workspace.train(least_squares(), f"--workers 2 --pull-codec {codec}")

@@ -48,7 +48,8 @@ impl Restarts {
         (0..servers).map(|id| self.of(Role::Server(ServerId(id)))).collect()
     }
 
-    fn of(&self, role: Role) -> u32 {
+    /// The number of restarts of one process.
+    pub(super) fn of(&self, role: Role) -> u32 {
         self.counts.get(&role).copied().unwrap_or(0)
     }
 

@@ -406,7 +406,7 @@ impl Supervisor {
         match on_exit(exited.role, exited.status, context) {
             ExitAction::Ignore => {}
             ExitAction::Report if context.is_script && is_worker(&exited.role) => {
-                self.failed_script.get_or_insert(exited);
+                self.on_late_failure(exited)
             }
             ExitAction::Report => {
                 self.progress.notice(&format!("{}, but the run no longer needed it", exited.message()))

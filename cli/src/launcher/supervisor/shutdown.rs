@@ -14,6 +14,7 @@ use super::monitor::RunMonitor;
 use super::target::Target;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::evaluation::evaluator::{EvalEvent, EvalTiming, LastEvaluation};
+use crate::launcher::children::{Exited, name_of};
 use crate::launcher::processes::COORDINATOR;
 use crate::launcher::restarts::Restarts;
 use crate::launcher::signals::Interrupts;
@@ -140,12 +141,25 @@ impl Supervisor {
             if exited.role == Role::Observer {
                 self.on_possible_evaluator_exit(&exited);
             } else if !exited.status.success() && !self.processes.wants_restart(exited.role) {
-                self.failed_script.get_or_insert(exited);
+                self.on_late_failure(exited);
             }
         }
         let Some(exited) = self.failed_script.take() else { return Ok(()) };
         let message = format!("{} after training; the final model is saved", exited.message());
         Err(Failure::new(Exit::Run, message).with_details(exited.last_lines))
+    }
+
+    /// Notes a script that has failed after the end of training. One that was restarted too late to rejoin could
+    /// only fail, and the run has done without it.
+    pub(super) fn on_late_failure(&mut self, exited: Exited) {
+        if self.processes.restarts.of(exited.role) > 0 && self.monitor.is_lost(exited.role) {
+            let name = name_of(exited.role);
+            self.progress.notice(&format!(
+                "warning: the run finished before {name} had restarted, so its remaining data was not trained on"
+            ));
+        } else {
+            self.failed_script.get_or_insert(exited);
+        }
     }
 
     /// Has the script evaluate the final model while its evaluator is still running, unless it already has.
