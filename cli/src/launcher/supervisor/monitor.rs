@@ -191,12 +191,6 @@ impl RunMonitor {
         self.status.as_ref().is_some_and(|status| status.phase == Phase::Failed)
     }
 
-    /// Whether the worker in this role has died and not rejoined.
-    pub(super) fn is_lost(&self, role: Role) -> bool {
-        let mut workers = self.status.iter().flat_map(|status| &status.workers);
-        workers.any(|worker| role == Role::Worker(worker.worker) && worker.state == WorkerState::Dead)
-    }
-
     /// Whether the worker in this role has left the run cleanly.
     pub(super) fn has_left(&self, role: Role) -> bool {
         let mut workers = self.status.iter().flat_map(|status| &status.workers);

@@ -1,11 +1,14 @@
 //! Ends the processes of a run, after its last step or earlier.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
 use windlass_common::exit::Exit;
 use windlass_common::records::Evaluation;
+use windlass_common::wire::WorkerState;
+use windlass_ps::{LastStatus, STATUS_FILE};
 use windlass_transport::Role;
 
 use super::Supervisor;
@@ -152,7 +155,9 @@ impl Supervisor {
     /// Notes a script that has failed after the end of training. One that was restarted too late to rejoin could
     /// only fail, and the run has done without it.
     pub(super) fn on_late_failure(&mut self, exited: Exited) {
-        if self.processes.restarts.of(exited.role) > 0 && self.monitor.is_lost(exited.role) {
+        if self.processes.restarts.of(exited.role) > 0
+            && was_dead_at_end(self.processes.directory(), exited.role)
+        {
             let name = name_of(exited.role);
             self.progress.notice(&format!(
                 "warning: the run finished before {name} had restarted, so its remaining data was not trained on"
@@ -196,4 +201,15 @@ impl Supervisor {
         }
         Ok(())
     }
+}
+
+/// This reads the file, because server 0 may exit before the launcher has received its last status.
+fn was_dead_at_end(run: &Path, role: Role) -> bool {
+    let text = std::fs::read(run.join(STATUS_FILE)).unwrap_or_default();
+    serde_json::from_slice(&text).is_ok_and(|LastStatus { status, .. }| {
+        status
+            .workers
+            .iter()
+            .any(|worker| role == Role::Worker(worker.worker) && worker.state == WorkerState::Dead)
+    })
 }
