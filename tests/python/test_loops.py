@@ -99,6 +99,26 @@ print("partitioned", sum(map(len, loader)))
     assert "got only this worker's batches" in done.stderr
 
 
+def test_a_loaders_generator_is_restored_although_other_loaders_have_come_and_gone():
+    import torch
+
+    from windlass.torch import _registry, _replica
+
+    def loader(seed):
+        found = torch.utils.data.DataLoader(
+            range(9), shuffle=True, generator=torch.Generator().manual_seed(seed)
+        )
+        return _registry._record(found)
+
+    replica, earlier, original = _replica.TorchReplica([], []), loader(1), loader(2)
+    list(original)
+    saved, expected = replica.own_state(), list(original)
+    del earlier, original
+    restarted = loader(2)
+    replica.load_own_state(saved)
+    assert list(restarted) == expected
+
+
 def test_parameter_groups_added_in_skipped_epochs_are_restored(workspace):
     def result(done):
         return [float(word) for word in re.search("result (.*)", done.stdout)[1].split()]

@@ -124,14 +124,15 @@ class TorchReplica(Replica):
 
     def own_state(self) -> Any:
         buffers = {} if self._averages_buffers else self._buffers()
-        return buffers, [generator.get_state() for generator in _loader_generators()]
+        return buffers, {key: generator.get_state() for key, generator in _loader_generators().items()}
 
     def load_own_state(self, state: Any) -> None:
         buffers, generators = state
         for name, saved in buffers.items():
             self._buffers()[name].data.copy_(saved)
-        for generator, saved in zip(_loader_generators(), generators, strict=False):
-            generator.set_state(saved)
+        for key, generator in _loader_generators().items():
+            if key in generators:
+                generator.set_state(generators[key])
 
     def load_released_state(self, file: Path, steps: int) -> None:
         self.state.restore_released(file, steps)
@@ -149,12 +150,15 @@ def _unique(named: list[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
     return {name: tensor for name, tensor in named if first[id(tensor)] == name}
 
 
-def _loader_generators() -> list[torch.Generator]:
+def _loader_generators() -> dict[tuple[int, int], torch.Generator]:
+    """Returns generators by seed. Equal seeds are counted from the newest, as others may be garbage."""
     loaders = _registry.live(torch.utils.data.DataLoader)
     owners = [owner for loader in loaders for owner in (loader, getattr(loader, "sampler", None))]
     generators = [getattr(owner, "generator", None) for owner in owners]
     own = [g for g in generators if isinstance(g, torch.Generator) and not isinstance(g, PrivateGenerator)]
-    return list({id(generator): generator for generator in own}.values())
+    newest_first = list({id(generator): generator for generator in reversed(own)}.values())
+    seeds = [generator.initial_seed() for generator in newest_first]
+    return {(seed, seeds[:i].count(seed)): newest_first[i] for i, seed in enumerate(seeds)}
 
 
 class PrivateGenerator(torch.Generator):
