@@ -11,7 +11,8 @@ import sys
 
 import numpy as np
 import pytest
-from workspace import requires
+from watching import children, is_running
+from workspace import requires, until
 
 import windlass
 
@@ -299,8 +300,11 @@ def test_a_resumed_run_repeats_rounds_with_the_state_of_that_time(workspace, sto
     process = wait_in_round_5(workspace, "Adaptive()", f"--checkpoint-every {every}")
     if every != "never":
         process.until(lambda: workspace.events("checkpoint"))
+    servers = children(process, "--plan")
     process.send_signal(stop)
     process.finish(code=None)
+    # The servers of a killed launcher take a moment to exit, and the run cannot be resumed until then.
+    until(lambda: not any(map(is_running, servers)))
     done = start(workspace, "--resume run --workers 3", strategy="Adaptive()", rounds=6).finish()
     assert "differ" not in done.stderr
     assert_matches_flower(workspace, strategy="Adaptive()", rounds=6)
@@ -324,24 +328,11 @@ def test_a_resumed_run_reports_lost_client_state(workspace):
 def test_a_rollback_changes_nothing(workspace, server):
     process = wait_in_round_5(workspace, "Adaptive()", "--servers 2 --checkpoint-every 3steps")
     process.until(lambda: workspace.events("checkpoint"))
-    os.kill(child_with_argument(process, f"server-{server}.pem"), signal.SIGKILL)
+    os.kill(children(process, f"server-{server}.pem")[0], signal.SIGKILL)
     (workspace.path / "continue").touch()
     process.finish()
     assert workspace.events("restored")
     assert_matches_flower(workspace, strategy="Adaptive()", rounds=6)
-
-
-def child_with_argument(process, suffix):
-    for thread in os.listdir(f"/proc/{process.pid}/task"):
-        with (
-            contextlib.suppress(FileNotFoundError),
-            open(f"/proc/{process.pid}/task/{thread}/children") as file,
-        ):
-            for child in file.read().split():
-                with open(f"/proc/{child}/cmdline") as arguments:
-                    if f"{suffix}\0" in arguments.read():
-                        return int(child)
-    raise AssertionError(f"no child process has an argument that ends in {suffix}")
 
 
 @needs_flower

@@ -45,6 +45,14 @@ def children(process: subprocess.Popen[bytes], argument: str = "") -> list[int]:
     return [child for child in ids if argument in Path(f"/proc/{child}/cmdline").read_text()]
 
 
+def is_running(pid: int) -> bool:
+    """Whether a process exists and has not exited. Requires Linux."""
+    try:
+        return bool(Path(f"/proc/{pid}/cmdline").read_bytes())
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+
+
 def open_browser(workspace: Workspace, base_url: str | None = None) -> "Page":
     """Opens a page in the `chromium` on PATH, until the workspace is closed."""
     # Imported here, so that tests without a browser do not need Playwright.
