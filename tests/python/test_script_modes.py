@@ -183,6 +183,18 @@ def test_loading_clamping_and_restoring_weights_take_effect(workspace, flags, sh
     np.testing.assert_array_equal(workspace.model()["rising"], best)
 
 
+def test_a_slow_worker_gets_the_result_of_a_training_before_the_next_one_replaces_it(workspace):
+    delay = """
+import time, windlass
+from windlass._strategies.board import Board
+# A worker calls this just before it fetches the result.
+Board.wait_while = lambda *_: time.sleep(2 * windlass.rank())
+"""
+    trial = Trial(workspace, workspace.write(f"SHARE, CLAMPS = 'auto', False{delay}{EDITS}"))
+    trial.run("--workers 2 --mode async")
+    np.testing.assert_array_equal(trial.result(1)["first.rising"], trial.result(0)["first.rising"])
+
+
 def test_fedavg_matches_one_process_in_each_of_two_trainings(workspace):
     trial = run_federated(workspace, 2, trainings=2)
     assert [len(rows) for rows in partitions(trial, 2)] == [60, 60]

@@ -58,6 +58,11 @@ class Board:
         """Posts a value, and returns that of rank 0, or b"" if it has none."""
         return self._client.post(key, value)[0] or b""
 
+    def wait_for_all(self, key: str) -> None:
+        """Waits until every worker has announced a value, or is gone."""
+        while b"" in self._client.post(key, b"waiting"):
+            time.sleep(_POLL_SECONDS)
+
     def wait_while(self, key: str, value: bytes) -> None:
         """Waits until rank 0 has replaced this value, or is gone."""
         while self.announce(key, b"") == value:

@@ -68,8 +68,13 @@ class Pushing(Strategy):
                 f'share="{self.connection.share}" does not support',
                 hint='train it in a separate run, or use `--mode sync` with share="average"',
             )
+        key = f"start of training {training}"
+        if training > 0:
+            self._board.announce(key, b"ready")
         if training > self.connection.resumed_training:
             if self.launcher.rank == 0:
+                # A slower worker may not have fetched the previous result yet.
+                self._board.wait_for_all(key)
                 self._assign(_tree.dumps({"tensors": self.variables.remainder(self.replica)}))
             self.client.begin_training(training)
         self._load_exact(with_state=True)
