@@ -55,6 +55,7 @@ pub fn plan(model: &str, workers: u32, pushes: u64) -> anyhow::Result<Plan> {
             compute_threads: 1,
             interval: None,
             share: None,
+            process_group: None,
             evaluate_every: i64::MAX as u64,
             overlap: true,
         },

@@ -38,6 +38,7 @@ pub(crate) fn plan_of_model(model: &str, servers: u32, shards_per_server: u32) -
             compute_threads: 1,
             interval: None,
             share: None,
+            process_group: None,
             evaluate_every: 600,
             overlap: true,
         },

@@ -26,12 +26,19 @@ impl Blob {
     /// A copy of these pieces, concatenated.
     pub fn concat(pieces: &[&[u8]]) -> Self {
         let len = pieces.iter().map(|piece| piece.len()).sum::<usize>();
+        Self::filled(len, |bytes| {
+            let mut start = 0;
+            for piece in pieces {
+                bytes[start..start + piece.len()].copy_from_slice(piece);
+                start += piece.len();
+            }
+        })
+    }
+
+    /// The `len` bytes that `fill` writes.
+    pub fn filled(len: usize, fill: impl FnOnce(&mut [u8])) -> Self {
         let mut words = vec![0.0; len.div_ceil(4)];
-        let (bytes, mut start): (&mut [u8], _) = (cast_slice_mut(&mut words), 0);
-        for piece in pieces {
-            bytes[start..start + piece.len()].copy_from_slice(piece);
-            start += piece.len();
-        }
+        fill(&mut cast_slice_mut(&mut words)[..len]);
         Self::from_words(words, len)
     }
 

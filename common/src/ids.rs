@@ -98,7 +98,7 @@ number!(
 
 number!(
     /// A set of workers that make collective calls together.
-    GroupId(u32), "group "
+    GroupId(u64), "group "
 );
 
 impl GroupId {

@@ -52,6 +52,7 @@ fn plan() -> Plan {
             overlap: true,
             interval: None,
             share: None,
+            process_group: None,
         },
         optimizer: "sgd".parse().unwrap(),
         schedule: Schedule { rate: 0.1, warm_up: 0.0, shape: Shape::Constant },

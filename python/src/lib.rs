@@ -2,6 +2,7 @@
 //!
 //! While a call waits for the network, it releases the GIL and still handles signals.
 
+mod group;
 mod partition;
 mod statistics;
 
@@ -18,14 +19,15 @@ use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 use windlass_common::exit::FailureKind;
-use windlass_common::ids::{ClientId, WorkerId};
-use windlass_common::plan::Model;
-use windlass_common::wire::{CallWork, WorkerReport};
+use windlass_common::ids::{ClientId, GroupId, WorkerId};
+use windlass_common::plan::{Model, Plan};
+use windlass_common::wire::{self, CallWork, ModelVariable, OnFinished, WorkerReport};
 use windlass_worker::client::{
-    BlockingClient, ClientError, Departure, Gathered, JoinOptions, Next, OverlappedPush, Reduce, RunWatch,
-    Timeline, Work,
+    BlockingClient, ClientError, Compressor, Departure, Gathered, JoinOptions, Next, OverlappedPush, Reduce,
+    RunWatch, Timeline, Work,
 };
 
+use crate::group::{Group, Residuals};
 use crate::statistics::{Joined, Pace};
 
 create_exception!(windlass, WindlassError, PyException, "The base class of Windlass errors.");
@@ -53,8 +55,10 @@ struct Client {
     timeline: Arc<Timeline>,
     pace: Mutex<Pace>,
     watch: Arc<RunWatch>,
-    /// The highest number of workers.
-    ranks: usize,
+    plan: Plan,
+    worker: WorkerId,
+    /// The launcher deletes the identity file once all workers have joined.
+    options: JoinOptions,
 }
 
 /// Resolves when a signal handler has raised an exception, and leaves that exception pending.
@@ -117,6 +121,19 @@ fn step(next: Next) -> Option<u64> {
 }
 
 impl Client {
+    fn of(client: BlockingClient, options: JoinOptions) -> Self {
+        Self {
+            local_steps: client.local_steps().unwrap_or_default(),
+            timeline: Arc::clone(client.timeline()),
+            pace: Mutex::new(Pace::new(&client)),
+            watch: Arc::clone(client.watch()),
+            plan: client.plan().clone(),
+            worker: client.worker(),
+            options,
+            inner: Mutex::new(Some(Joined::new(client))),
+        }
+    }
+
     /// Calls the client with the GIL released.
     fn call<T: Send>(
         &self,
@@ -132,7 +149,7 @@ impl Client {
 
     /// The result of a collective call: the contributions by rank, and the signals.
     fn by_rank<'py>(&self, py: Python<'py>, gathered: Gathered) -> (ByRank<'py>, u8) {
-        let mut by_rank = vec![None; self.ranks];
+        let mut by_rank = vec![None; self.plan.cluster.workers_max() as usize];
         for (worker, bytes) in gathered.contributions {
             by_rank[worker.index()] = Some(PyBytes::new(py, &bytes));
         }
@@ -143,8 +160,9 @@ impl Client {
 #[pymethods]
 impl Client {
     /// Joins the coordinator's run with the identity in the given file. The run's model must match `variables` and
-    /// `untrained`, which is a hash of the frozen parameters.
+    /// `untrained`, which is a hash of the frozen parameters, unless the script has opened a process group.
     #[new]
+    #[pyo3(signature = (coordinator, identity, connect_deadline, variables, untrained, is_rank=false))]
     fn new(
         py: Python<'_>,
         coordinator: String,
@@ -152,20 +170,79 @@ impl Client {
         connect_deadline: u64,
         variables: Vec<(String, Vec<u64>)>,
         untrained: &str,
+        is_rank: bool,
     ) -> PyResult<Self> {
         let mut options = JoinOptions::new(coordinator, Path::new(identity))
             .map_err(|error| Refused::new_err(error.to_string()))?;
         options.connect_deadline = Duration::from_secs(connect_deadline);
-        let client = to_python(py, py.detach(|| BlockingClient::join(options, signal_raised())))?;
-        if let Some(message) = model_mismatch(&client.plan().model, &variables, untrained) {
+        let client = to_python(py, py.detach(|| BlockingClient::join(options.clone(), signal_raised())))?;
+        let mismatch = match (client.plan().is_process_group(), is_rank) {
+            (false, false) => model_mismatch(&client.plan().model, &variables, untrained),
+            (true, true) => None,
+            _ => {
+                Some("only some workers have opened a process group; hint: run the same script on all".into())
+            }
+        };
+        if let Some(message) = mismatch {
             // Abort the run, because the other workers would wait for this one.
             py.detach(|| client.abort(message.clone())).map_err(|error| exception(&error))?;
             return Err(Refused::new_err(split_hint(&message)));
         }
-        let local_steps = client.local_steps().unwrap_or_default();
-        let (watch, ranks) = (Arc::clone(client.watch()), client.plan().cluster.workers_max() as usize);
-        let (timeline, pace) = (Arc::clone(client.timeline()), Mutex::new(Pace::new(&client)));
-        Ok(Self { inner: Mutex::new(Some(Joined::new(client))), local_steps, timeline, pace, watch, ranks })
+        Ok(Self::of(client, options))
+    }
+
+    /// Closes this client, and joins the run again with a new one.
+    fn rejoin(&self, py: Python<'_>) -> PyResult<Self> {
+        let joined = py.detach(|| {
+            self.inner.lock().take().into_iter().for_each(|joined| joined.client.close());
+            BlockingClient::join(self.options.clone(), signal_raised())
+        });
+        Ok(Self::of(to_python(py, joined)?, self.options.clone()))
+    }
+
+    /// A handle to a group of these workers, whose calls fail if one of them has exited.
+    fn group(&self, py: Python<'_>, id: u64, members: Vec<u32>) -> PyResult<Group> {
+        let members = members.into_iter().map(WorkerId).collect();
+        let group = wire::Group { id: GroupId(id), members, on_finished: OnFinished::Fail };
+        self.call(py, |joined| Ok(Group(Mutex::new(joined.client.group(group)?))))
+    }
+
+    /// Fresh codec state for `Group.average`.
+    fn new_residuals(&self) -> Residuals {
+        Residuals(Mutex::new(Compressor::new(self.plan.codecs.push, self.plan.seed, self.worker)))
+    }
+
+    /// Announces that this worker makes no further call in any group.
+    fn leave_groups(&self, py: Python<'_>) -> PyResult<()> {
+        self.call(py, |joined| joined.client.leave_groups())
+    }
+
+    /// Starts the run again with these variables: a name, a shape, and whether it is a running statistic.
+    fn define_model(&self, py: Python<'_>, variables: Vec<(String, Vec<u64>, bool)>) -> PyResult<()> {
+        let variable = |(name, shape, is_statistic)| ModelVariable { name, shape, is_statistic };
+        self.call(py, |joined| joined.client.define_model(variables.into_iter().map(variable).collect()))
+    }
+
+    /// How often `define_model` had been called when this client joined.
+    fn model_revision(&self) -> u32 {
+        self.plan.training.process_group.unwrap_or_default().revision
+    }
+
+    /// The fewest parameters that give each shard a part of the model.
+    fn parameters_min(&self) -> u64 {
+        u64::from(self.plan.cluster.shards()) * windlass_common::placement::BLOCK
+    }
+
+    /// Reports an optimizer step of a rank that averages its gradients in a group. Only one rank's steps count.
+    fn report_step(&self, py: Python<'_>, examples: u32, loss: f32, counts: bool) -> PyResult<()> {
+        self.call(py, |joined| joined.report_step(&self.pace, CallWork { examples, loss, is_step: counts }))
+    }
+
+    /// Records that the script has just waited this long for a group's call.
+    fn waited_for_group(&self, py: Python<'_>, seconds: f64) {
+        let (now, waited) = (Instant::now(), Duration::try_from_secs_f64(seconds).unwrap_or_default());
+        self.timeline.waited(now.checked_sub(waited).unwrap_or(now), now);
+        py.detach(|| self.pace.lock().set_aside(waited));
     }
 
     /// The federated clients that this worker must train in the current round.
@@ -184,6 +261,7 @@ impl Client {
         self.call(py, |joined| {
             let next = joined.client.pull(values).map(step);
             joined.began.get_or_insert_with(Instant::now);
+            self.pace.lock().take_group_waits();
             self.pace.lock().begin();
             next
         })
@@ -472,5 +550,7 @@ fn _windlass(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("RunEnded", py.get_type::<RunEnded>())?;
     module.add("RolledBack", py.get_type::<RolledBack>())?;
     module.add_function(wrap_pyfunction!(partition_examples, module)?)?;
+    module.add_class::<Group>()?;
+    module.add_class::<Residuals>()?;
     module.add_class::<Client>()
 }

@@ -16,6 +16,8 @@ pub(crate) struct Pace {
     /// Whether each push ends a step. With `--sync-every` and in federated modes, the script reports its local steps
     /// instead.
     push_ends_step: bool,
+    /// The waits for calls of process groups that no step has counted yet.
+    group_waits: Duration,
 }
 
 impl Pace {
@@ -25,7 +27,17 @@ impl Pace {
         let plan = client.plan();
         let is_federated_script = plan.training.share.is_some() && plan.mode.local().is_some();
         let push_ends_step = plan.training.interval.is_none() && !is_federated_script;
-        Self { begun: emulation.begin(), emulation, push_ends_step }
+        Self { begun: emulation.begin(), emulation, push_ends_step, group_waits: Duration::ZERO }
+    }
+
+    /// Excludes a wait for a process group from the current step.
+    pub(crate) fn set_aside(&mut self, waited: Duration) {
+        self.begun.set_aside(waited);
+        self.group_waits += waited;
+    }
+
+    pub(crate) fn take_group_waits(&mut self) -> Duration {
+        std::mem::take(&mut self.group_waits)
     }
 
     pub(crate) fn begin(&mut self) -> Begun {
@@ -89,6 +101,21 @@ impl Joined {
         Ok(result)
     }
 
+    /// Reports a step whose gradients were averaged in a process group. The clock starts when the first one ends.
+    pub(crate) fn report_step(&mut self, pace: &Mutex<Pace>, work: CallWork) -> Result<(), ClientError> {
+        let pace = &mut *pace.lock();
+        pace.end();
+        let waited = pace.take_group_waits();
+        self.ended = Instant::now();
+        match self.began {
+            Some(_) => self.waited += waited,
+            None => self.began = Some(self.ended),
+        }
+        self.steps += 1;
+        self.work += u64::from(work.examples);
+        self.client.report_step(work)
+    }
+
     /// Starts a further training. The time since the end of the last one does not count.
     pub(crate) fn resume(&mut self, pace: &Mutex<Pace>) {
         let now = Instant::now();
@@ -107,6 +134,7 @@ impl Joined {
         if let pace @ Pace { push_ends_step: true, .. } = &mut *pace.lock() {
             pace.end();
         }
+        self.waited += pace.lock().take_group_waits();
         let before = Instant::now();
         let pushed = call(&mut self.client)?;
         self.ended = Instant::now();

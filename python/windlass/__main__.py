@@ -1,27 +1,68 @@
 """Runs an unmodified PyTorch script: `windlass train --workers 4 -- python -m windlass train.py`.
 
-Windlass trains the modules whose parameters the script's optimizers update. In a loop that calls
-`backward()`, a data loader yields this worker's partition. In any other loop, it yields all of its data.
+If the script opens a process group, it runs as under torchrun, with the backend "windlass". Otherwise
+Windlass trains the modules whose parameters the script's optimizers update, and partitions its data loaders.
 """
 
 import os
 import runpy
 import sys
 
-from ._launcher import is_alone
+from . import _torchrun
+from ._launcher import Launcher, is_alone, launcher
+
+_USAGE = "usage: python -m windlass (SCRIPT | -m MODULE) [ARGUMENT]..."
 
 
 def main() -> None:
     """Runs the script named on the command line."""
     del sys.argv[0]
-    if not sys.argv:
-        sys.exit("usage: python -m windlass SCRIPT [ARGUMENT]...")
+    if sys.argv in ([], ["-m"]):
+        sys.exit(_USAGE)
+    link = None if _torchrun.is_inside_torchrun() else launcher()
+    if link is not None:
+        _torchrun.set_variables(link)
     if not is_alone():
-        from .torch import _unchanged
+        _install(link)
+    try:
+        _run_script()
+    except Exception as error:
+        if link is not None and _lacks_gpus(link):
+            _torchrun.run_again(f"it may need all GPUs of the node ({type(error).__name__}: {error})")
+        raise
 
+
+def _run_script() -> None:
+    if sys.argv[0] == "-m":
+        del sys.argv[0]
+        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+    else:
+        sys.path[0] = os.path.dirname(os.path.abspath(sys.argv[0]))
+        runpy.run_path(sys.argv[0], run_name="__main__")
+
+
+def _install(link: Launcher | None) -> None:
+    import torch
+
+    from .torch import _unchanged
+
+    def before_process_group() -> None:
+        if link is not None and _lacks_gpus(link):
+            _torchrun.run_again("its process group needs all GPUs of the node")
+        if link is not None and _unchanged.has_guessed_length and not link.has_joined:
+            _torchrun.run_again("it got a partitioned len(loader) before it opened its process group")
+
+    if not _torchrun.expects_process_group():
         _unchanged.install()
-    sys.path[0] = os.path.dirname(os.path.abspath(sys.argv[0]))
-    runpy.run_path(sys.argv[0], run_name="__main__")
+    if link is not None and torch.distributed.is_available():
+        from .torch import _distributed
+
+        _distributed.before_substituting = before_process_group
+
+
+def _lacks_gpus(link: Launcher) -> bool:
+    """Each worker sees only its own GPUs at first, so that "cuda" is a different device in each."""
+    return link.all_gpus is not None and not (link.has_joined or _torchrun.expects_process_group())
 
 
 main()

@@ -43,6 +43,11 @@ class _RestartingClient:
         return call
 
 
+def restarting(client: Client, launcher: Launcher) -> Client:
+    """Returns a client that restarts the script instead of raising `RolledBack`."""
+    return cast(Client, _RestartingClient(client, launcher))
+
+
 class Connection:
     """A script's membership in a run."""
 
@@ -55,7 +60,7 @@ class Connection:
         optimizer: ServerOptimizer | None,
     ) -> None:
         self.launcher, self.variables, self.share, self.optimizer = launcher, variables, share, optimizer
-        self.client = cast(Client, _RestartingClient(client, launcher))
+        self.client = restarting(client, launcher)
         # The parameters most recently exchanged with the servers.
         self.values = variables.empty()
         # What a restart needs to skip each finished training.

@@ -78,7 +78,15 @@ class Launcher:
         self.extends: bool = hello["extends"]
         # Whether this script has found that it cannot skip completed work.
         self.starts_over: bool = hello["starts_over"]
-        self._has_joined = False
+        # What torchrun would report about this node and this process.
+        self.local_rank: int = hello["local_rank"]
+        self.local_size: int = hello["local_size"]
+        self.restarts: int = hello["restarts"]
+        self.restarts_max: int = hello["restarts_max"]
+        self.name: str = hello["name"]
+        # The node's GPUs, if this worker sees only some of them.
+        self.all_gpus: str | None = hello["all_gpus"]
+        self.has_joined = False
 
     @property
     def is_federated(self) -> bool:
@@ -157,19 +165,20 @@ class Launcher:
         **options: Any,
     ) -> Client:
         """Describes the model to the launcher, waits for the servers to start, and connects to them."""
-        if self._has_joined:
+        if self.has_joined:
             raise refused(
                 "a script that calls train_clients() can join a run only once",
                 hint="start a new run with `windlass train --init-from RUN`",
             )
-        self._has_joined = True
+        self.has_joined = True
         record_user_modules()
         model = {"variables": variables, "untrained": untrained, "state_bytes": len(state)}
         self._write(model | options, values, state)
         reply = self._read()
         if "refused" in reply:
             raise Refused(reply["refused"])
-        client = Client(variables=variables, untrained=untrained, **reply["admitted"])
+        is_rank = "process_group_timeout_s" in options
+        client = Client(variables=variables, untrained=untrained, is_rank=is_rank, **reply["admitted"])
         _exit.install_hooks()
         return client
 

@@ -9,7 +9,7 @@ import os
 import random
 import sys
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -17,6 +17,8 @@ import numpy as np
 _SEED_VARIABLE = "WINDLASS_SEED"
 # The first word of NumPy's global generator if its seed came from the operating system.
 _NUMPY_UNSEEDED = 1 << 31
+# A generator that has drawn this many times 624 numbers is taken to have a seed of its own.
+_KEYS_MAX = 2000
 
 
 def seed_unseeded_builtins() -> None:
@@ -61,6 +63,31 @@ def diverge(rank: int) -> None:
             int(sys.modules["torch"].randint(1 << 31, (), device="cpu")) if "torch" in sys.modules else 0
         )
         reseed(rank, random.getrandbits(32), int(np.random.randint(1 << 31)), from_torch)
+
+
+def diverge_unseeded(rank: int) -> None:
+    """Gives this rank its own seed for each generator that the script has not seeded, as torchrun would."""
+    if not rank or _SEED_VARIABLE not in os.environ:
+        return
+    shared = _derive(int(os.environ[_SEED_VARIABLE]))
+    own, numpy_state = _derive(shared, rank), cast(Any, np.random.get_state())
+    if sys.modules["torch"].initial_seed() == shared:
+        sys.modules["torch"].manual_seed(own)
+    if _leads_to(cast(Any, np.random.RandomState(shared).get_state())[1], numpy_state[1]):
+        np.random.seed(own)
+    if _leads_to(random.Random(shared).getstate()[1][:-1], random.getstate()[1][:-1]):
+        random.seed(own)
+
+
+def _leads_to(first: Any, current: Any) -> bool:
+    """Whether a Mersenne Twister gets from one key to another by drawing numbers."""
+    generator = np.random.MT19937()
+    generator.state = {"bit_generator": "MT19937", "state": {"key": np.array(first, np.uint32), "pos": 624}}
+    for _ in range(_KEYS_MAX):
+        if generator.state["state"]["key"][-1] == current[-1]:
+            return True
+        generator.random_raw(624, output=False)
+    return False
 
 
 def capture() -> dict[str, Any]:

@@ -25,6 +25,8 @@ _STRATEGIES: dict[str, type[Strategy]] = {"average": Average, "updates": Updates
 join_automatically: Callable[[], None] | None = None
 # Whether this process belongs to a `torchrun` job that acts as one worker.
 has_local_group = False
+# Reports metrics, if the script has opened a process group over the servers.
+log_as_rank: Callable[[dict[str, float]], None] | None = None
 _connection: Connection | None = None
 _latest: Strategy | None = None
 
@@ -41,6 +43,11 @@ def current() -> Strategy | None:
 
 def check_single_process(function: str) -> None:
     """Raises `Refused` if this worker has several processes, which `function` would not keep in step."""
+    if log_as_rank is not None:
+        raise refused(
+            f"windlass.{function}() cannot be used in a script that has opened a process group",
+            hint="remove the call; such a script combines, averages and resumes with torch.distributed",
+        )
     if has_local_group:
         raise refused(
             f"windlass.{function}() cannot be used in a worker that consists of several processes",
@@ -80,6 +87,8 @@ def begin(
         resume: Whether completed work is skipped after a restart.
     """
     global _connection, _latest
+    if log_as_rank is not None:
+        check_single_process("join")
     if (previous := current()) is not None:
         previous.finish()
     starting_digest = _tree.digest(replica.read_all().values())
@@ -214,7 +223,9 @@ def log(**metrics: float) -> None:
     Example:
         windlass.log(reward=12.5, grad_norm=0.3)
     """
-    if (strategy := current()) is not None:
+    if log_as_rank is not None:
+        log_as_rank({name: float(value) for name, value in metrics.items()})
+    elif (strategy := current()) is not None:
         strategy.replica.wait_for_steps()
         strategy.log({name: float(value) for name, value in metrics.items()})
 

@@ -91,6 +91,13 @@ pub(super) async fn launch(
 /// Names a script's strategy. In sync, users expect the result of one process, so it adds how the result differs.
 fn describe_strategy(plan: &Plan) -> Option<String> {
     let share = plan.training.share?;
+    if plan.is_process_group() {
+        let description = match share {
+            Share::Average => "the script's collectives run on the servers",
+            _ => "DDP keeps its gradients local, and workers push the change in their parameters",
+        };
+        return Some(format!("strategy: process group ({description})"));
+    }
     let is_sync = matches!(plan.mode, Mode::Sync { .. }) && plan.training.interval.is_none();
     let description = match (share, is_sync) {
         (Share::Average, _) => "workers average their gradients, and each runs the script's optimizer",

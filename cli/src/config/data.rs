@@ -42,7 +42,10 @@ impl RunConfig {
             return self.with_data_of(draft);
         }
         let mut plan = self.skeleton(name, script)?;
-        script.map_or(Ok(()), |script| self.check_declaration(script, &plan))?;
+        if let Some(script) = script {
+            self.adapt_to_process_group(script, &mut plan)?;
+            self.check_declaration(script, &plan)?;
+        }
         // A script with a strategy reads the file itself, and it may have tensors of any type.
         if plan.training.share.is_none() {
             self.adopt_initial_model(&mut plan)?;

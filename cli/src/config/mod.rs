@@ -7,6 +7,7 @@ mod declaration;
 mod federated;
 mod model_spec;
 mod plan;
+mod process_group;
 mod resume;
 mod rules;
 mod run_config;

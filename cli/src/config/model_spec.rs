@@ -42,6 +42,8 @@ pub(crate) struct ModelSpec {
     pub(crate) has_client_state: bool,
     /// Whether the script has an evaluation function.
     pub(crate) evaluates: bool,
+    /// If the script has opened a process group, the timeout of its collectives. The variables are then a placeholder.
+    pub(crate) process_group_timeout_s: Option<u32>,
 }
 
 impl ModelSpec {
@@ -62,7 +64,14 @@ impl ModelSpec {
     /// # Errors
     /// If the strategy, a tensor or the frozen parameters differ.
     pub(crate) fn check_matches(&self, plan: &Plan) -> Outcome<()> {
-        self.check_share(plan)?;
+        match (plan.is_process_group(), self.process_group_timeout_s) {
+            (true, Some(_)) => return Ok(()),
+            (false, None) => self.check_share(plan)?,
+            _ => {
+                let message = "cannot resume: only one of the run and the script uses a process group";
+                return Err(Failure::new(Exit::Run, message).with_hint("start a new run"));
+            }
+        }
         let stored = &plan.model;
         let tensors =
             self.variables.iter().map(|variable| (variable.name.as_str(), variable.shape.as_slice()));

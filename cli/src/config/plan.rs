@@ -122,6 +122,7 @@ impl RunConfig {
             overlap: !settings.compression.no_overlap,
             interval: settings.mode.sync_every.map(|every| Interval { every, in_flight }),
             share: script.and_then(|script| script.share),
+            process_group: None,
         };
         let model_name = if self.workload.has_custom_model() { OWN_MODEL } else { &settings.data.model };
         let model = Model::new(model_name, ModelSpec::placeholder().variables);

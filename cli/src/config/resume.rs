@@ -4,9 +4,9 @@ use windlass_common::exit::Exit;
 use windlass_common::plan::{Fedavg, Membership, Mode, OWN_MODEL, Partition, Plan};
 
 use super::data::{Planned, needs_its_workload};
-use super::federated;
 use super::rules::{self, OnResume, RULES, Scope};
 use super::run_config::{RunConfig, Workload};
+use super::{federated, process_group};
 use crate::error::{Failure, OrExit, Outcome};
 
 impl RunConfig {
@@ -32,6 +32,10 @@ impl RunConfig {
         self.change_schedule(&mut plan)?;
         self.change_operations(&mut plan);
         self.change_workers(&mut plan)?;
+        if plan.is_process_group() {
+            self.apply_process_group_defaults(&mut plan);
+            process_group::check(&plan)?;
+        }
         plan.check().or_exit(Exit::Usage)?;
         Ok(plan)
     }

@@ -49,7 +49,12 @@ pub(super) fn record_success(
     if outcome.stopped_at_checkpoint {
         export_latest_checkpoint(directory, plan)?;
     }
-    let parameters = model_file::load(&directory.join(MODEL_FILE), plan)?;
+    // The script of a process group may have replaced the plan's model, and nothing evaluates it.
+    let parameters = if plan.is_process_group() {
+        Vec::new()
+    } else {
+        model_file::load(&directory.join(MODEL_FILE), plan)?
+    };
     let mut summary = summary::read(directory)?.ok_or_else(|| {
         Failure::new(Exit::Run, format!("server 0 left no summary in {}", directory.display()))
     })?;

@@ -109,6 +109,7 @@ async fn start_new(
     // A script with a strategy has loaded the file itself.
     let initial_model = initial_model.filter(|_| plan.training.share.is_none());
     let initial = initial_model.map(|file| initial_state::load(&file, plan)).transpose()?.or(declared);
+    let initial = initial.filter(|_| !plan.is_process_group());
     run_dir::write_whole(&directory, PLAN_FILE, &plan.to_text())?;
     let checkpoints = claim_checkpoints(&options, &directory, &plan.name)?;
     if let Some(initial) = initial {
@@ -145,6 +146,10 @@ async fn resume(
     let programs = Programs::find(config.workload.program())?;
     let is_finished = directory.join(MODEL_FILE).exists();
     let mut declared = None;
+    if is_finished && before.is_process_group() {
+        return Err(Failure::usage(format!("the run in {} has already finished", directory.display()))
+            .with_hint("start a new run, in which the script can load its own checkpoint"));
+    }
     if let Some(command) = config.workload.script() {
         let script_options = match is_finished {
             true => ScriptOptions::new(&options).extending(&directory),
@@ -160,7 +165,8 @@ async fn resume(
     }
     let (model_spec, declared) = declared.map(split).unzip();
     let planning = config.clone();
-    let planned = interrupts.run_blocking(move || planning.resumed_plan(&before)).await?;
+    let mut planned = interrupts.run_blocking(move || planning.resumed_plan(&before)).await?;
+    model_spec.iter().try_for_each(|script| config.adapt_to_process_group(script, &mut planned.plan))?;
     check_target(&options, &planned, model_spec.as_ref())?;
 
     let summary = summary::read(&directory).ok().flatten().unwrap_or_default();

@@ -216,9 +216,18 @@ impl List {
     }
 
     fn training(&mut self, plan: &Plan, training: &Training, Codecs { push, pull }: Codecs) {
-        let &Training { batch: _, passes: _, compute_threads, evaluate_every, overlap, interval, share } =
-            training;
+        let &Training {
+            batch: _,
+            passes: _,
+            compute_threads,
+            evaluate_every,
+            overlap,
+            interval,
+            share,
+            process_group,
+        } = training;
         self.add_some("share", share);
+        self.add_unless("process group", process_group.is_some(), false);
         if let Some(Interval { every, in_flight }) = interval {
             self.add("sync-every", every);
             self.add_unless("in-flight", in_flight, 1);

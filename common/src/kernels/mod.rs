@@ -2,6 +2,7 @@
 
 pub mod bits;
 pub mod compensate;
+pub mod elementwise;
 pub mod floats;
 pub mod mix;
 pub mod multiply_add;

@@ -51,6 +51,7 @@ impl Plan {
         self.check_clients()?;
         self.check_mode()?;
         self.check_replicas()?;
+        self.check_process_group()?;
         self.check_share()?;
         if let Mode::Sync { backup } = self.mode
             && backup >= cluster.workers

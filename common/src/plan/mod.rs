@@ -8,6 +8,7 @@ mod heterogeneity;
 mod log;
 mod mode;
 mod partition;
+mod process_group;
 mod schema;
 mod share;
 
@@ -25,6 +26,7 @@ pub use heterogeneity::{
 pub use log::LogKeeps;
 pub use mode::{COMPENSATED_MAX, Membership, Mode, POLYNOMIAL_EXPONENT, Stale, StalenessScaling};
 pub use partition::{DIRICHLET_CLASS_DRAWS_MAX, DIRICHLET_CLASS_EXAMPLES_MIN, Partition, PartitionError};
+pub use process_group::ProcessGroup;
 pub use schema::{Decimal, Scale, Schema};
 pub use share::Share;
 
@@ -182,6 +184,9 @@ pub struct Training {
     /// The strategy of a user's script. `None` for built-in models, `train_clients` and plans before format 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub share: Option<Share>,
+    /// Present if the script has opened a `torch.distributed` process group over the servers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub process_group: Option<ProcessGroup>,
 }
 
 /// The time between two pushes of a worker that trains by itself.

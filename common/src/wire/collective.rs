@@ -7,6 +7,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::codec::{Codec, Patch};
 use crate::ids::{GroupId, ShardId, Stage, Step, WorkerId};
+use crate::kernels::elementwise::{Element, Reduction};
 use crate::plan::{Codecs, WORKERS_MAX};
 
 /// Most elements of a reduce in one chunk: 512 KiB in f32.
@@ -44,7 +45,7 @@ pub struct Group {
 impl Group {
     /// The shard that receives a chunk of this group. All calls have a chunk 0, so that shard sees every call.
     pub fn shard_of(&self, index: u32, shards: u32) -> ShardId {
-        ShardId(((u64::from(self.id.0) + u64::from(index)) % u64::from(shards)) as u32)
+        ShardId(((self.id.0 % u64::from(shards) + u64::from(index)) % u64::from(shards)) as u32)
     }
 }
 
@@ -57,7 +58,7 @@ pub enum OnFinished {
     Fail,
 }
 
-/// What a call computes. Another reduction or element type is another variant.
+/// What a call computes.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Operation {
     /// The weighted mean of f32 elements. With `tensors`, which is a hash of the tensors' lengths, the plan's
@@ -66,6 +67,11 @@ pub enum Operation {
     /// Every member's bytes go to the receivers; `None` is all members. With one sender this is a broadcast or a
     /// point-to-point message, and without any it is a barrier.
     Gather { receivers: Option<Vec<WorkerId>> },
+    /// Every member sends a tensor of this many opaque bytes, and the receivers get their exact reduction.
+    Combine { bytes: u64, element: Element, reduction: Reduction, receivers: Option<Vec<WorkerId>> },
+    /// As `Gather`, but every member knows that `senders` of them send this many bytes each. The call therefore takes
+    /// one round trip less, and a sender does not get its own bytes back.
+    Copy { bytes: u64, senders: u32, receivers: Option<Vec<WorkerId>> },
 }
 
 impl Operation {
@@ -77,15 +83,26 @@ impl Operation {
                 Codecs { pull: Codec::F32, ..of_plan }
             }
             Self::Mean { tensors: Some(_), .. } => of_plan,
-            Self::Mean { tensors: None, .. } | Self::Gather { .. } => Codecs::default(),
+            _ => Codecs::default(),
         }
     }
 
-    /// Whether this member receives the opaque bytes of the others.
+    /// Whether this member receives the result.
     pub fn delivers_to(&self, worker: WorkerId) -> bool {
         match self {
-            Self::Gather { receivers: Some(receivers) } => receivers.contains(&worker),
-            Self::Gather { receivers: None } | Self::Mean { .. } => true,
+            Self::Gather { receivers } | Self::Combine { receivers, .. } | Self::Copy { receivers, .. } => {
+                receivers.as_ref().is_none_or(|receivers| receivers.contains(&worker))
+            }
+            Self::Mean { .. } => true,
+        }
+    }
+
+    /// Whether a receiver gets this sender's opaque bytes.
+    pub fn forwards(&self, sender: WorkerId, receiver: WorkerId) -> bool {
+        match self {
+            Self::Mean { .. } | Self::Gather { .. } => true,
+            Self::Combine { .. } => false,
+            Self::Copy { .. } => sender != receiver,
         }
     }
 }
@@ -136,9 +153,11 @@ pub struct Chunk {
     pub work: Option<CallWork>,
     /// The step that the worker is at, for profiles.
     pub step: Step,
+    /// The call fails if the shard has waited this many microseconds for other members.
+    pub timeout_us: Option<u64>,
 }
 
-/// A worker's opaque bytes in a chunk: a note, or a part of what it contributes to a gather.
+/// A worker's opaque bytes in a chunk: the note of a mean, or a part of what it contributes to another call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Opaque {
     /// The bytes in this chunk.
@@ -193,6 +212,10 @@ impl Chunk {
             "the chunk is too large".to_owned()
         } else if !self.segments.iter().all(|segment| segment.elements > 0 && is_sized(segment)) {
             format!("a segment has the wrong length for {codec}")
+        } else if let &Operation::Combine { element, reduction, .. } = operation
+            && !(element.supports(reduction) && (self.opaque.bytes as usize).is_multiple_of(element.bytes()))
+        {
+            format!("{} bytes of {element:?} cannot be reduced with {reduction:?}", self.opaque.bytes)
         } else {
             return Ok(());
         };
@@ -218,7 +241,7 @@ impl Signals {
     }
 }
 
-/// The result of one chunk. The payload holds the mean, segment by segment, and then the members' opaque bytes.
+/// The result of one chunk. The payload holds the mean or the reduction, and then the members' opaque bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct ChunkResult {
     pub call: CallId,

@@ -76,6 +76,8 @@ pub enum Body {
     },
     /// What the script of a worker measures: numbers by name. Later ones replace those of the same name.
     Metrics { metrics: Vec<(String, f64)> },
+    /// A notice from a rank of a process group.
+    Rank(super::RankNotice),
     /// A worker has done its part. It makes no further push, asks the shards for the result, and leaves when it
     /// has that.
     Done,
@@ -402,6 +404,10 @@ pub enum Order {
     GoOn { checkpoint: u64 },
     /// As [`Order::Done`], for a worker that waits at a barrier. Checkpoints no longer need its residuals.
     Finished { worker: WorkerId },
+    /// A worker makes no further call in a group that needs all its members.
+    LeftGroups { worker: WorkerId },
+    /// To shard 0 of an averaging run: a rank of a process group has taken a step.
+    Count { worker: WorkerId, work: super::CallWork },
     /// The run enters this stage, in which no worker is done yet.
     Enter { stage: Stage },
     /// A worker's upload replaces the parameters, and the script's state if it has one.

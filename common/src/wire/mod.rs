@@ -26,8 +26,8 @@ pub use profile::{Activity, Profile, Source, Span, Times};
 pub use reject::Reject;
 pub use replica::{Clock, LogEntry, LoggedPush, Previous, Replicas, ShardCopy, StateSize};
 pub use script::{
-    Answer, POST_KEY_BYTES_MAX, POST_KEYS_MAX, POST_VALUE_BYTES_MAX, POSTS_BYTES_MAX, PublicationId,
-    Question, STATE_BYTES_MAX, StageInfo, WorkCounts,
+    Answer, ModelVariable, POST_KEY_BYTES_MAX, POST_KEYS_MAX, POST_VALUE_BYTES_MAX, POSTS_BYTES_MAX,
+    PublicationId, Question, RankNotice, STATE_BYTES_MAX, StageInfo, WorkCounts,
 };
 pub use status::{
     Blocked, CheckpointStatus, Checkpointed, Phase, ReplicaStatus, ShardStatus, Status, WorkerState,
@@ -35,7 +35,7 @@ pub use status::{
 };
 
 /// The version of the messages. A program of another version is refused for that.
-pub const PROTOCOL: u16 = 21;
+pub const PROTOCOL: u16 = 22;
 /// Longest header, in bytes. A plan with the most variables fits.
 pub const HEADER_BYTES_MAX: usize = 32 << 20;
 

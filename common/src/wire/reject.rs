@@ -138,10 +138,17 @@ pub enum Reject {
     /// A member of the group has rejoined in this stage, so its calls no longer pair up with the others'.
     #[error("{worker} has restarted or reconnected, so it is out of step with the workers that are {tag}")]
     OutOfStep { worker: WorkerId, tag: String },
+    /// A collective call has waited for these members for longer than its timeout.
+    #[error("timed out after {} s while {tag}: still waiting for {}", *.after_us as f64 / 1e6, names(.missing))]
+    TimedOut { missing: Vec<WorkerId>, tag: String, after_us: u64 },
     /// A call breaks a limit, or is not possible at this point of the run.
     #[error("{reason}")]
     InvalidCall { reason: String },
     /// The run takes nothing more. Leave.
     #[error("the run has ended")]
     Ended,
+}
+
+fn names(workers: &[WorkerId]) -> String {
+    Vec::from_iter(workers.iter().map(ToString::to_string)).join(", ")
 }

@@ -30,6 +30,27 @@ pub enum Question {
     Publish { upload: u64, has_state: bool, counts: WorkCounts },
     /// Stores the worker's latest value under a key, and asks for those of all workers.
     Post { key: String, value: Vec<u8> },
+    /// The script of a process group has built its model. The run starts again with it, which closes every
+    /// connection, so only a rejection is answered.
+    DefineModel(Vec<ModelVariable>),
+}
+
+/// A tensor of [`Question::DefineModel`].
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct ModelVariable {
+    pub name: String,
+    pub shape: Vec<u64>,
+    /// Whether it is a running statistic, which bypasses the servers' optimizer.
+    pub is_statistic: bool,
+}
+
+/// What a rank of a process group tells the coordinator, without waiting for an answer.
+#[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
+pub enum RankNotice {
+    /// Its optimizer has stepped, in an averaging run.
+    Stepped(super::CallWork),
+    /// It makes no further collective call, but may still push.
+    Exiting,
 }
 
 /// The coordinator's answer to a [`Question`].

@@ -14,7 +14,7 @@ use windlass_common::blob::Blob;
 use windlass_common::ids::{Step, WorkerId};
 use windlass_common::plan::Codecs;
 use windlass_common::wire::{
-    CallId, CallWork, Chunk, ChunkResult, OnFinished, Opaque, Reject, Signals, WINDOW_MAX, Wait,
+    CallId, CallWork, Chunk, ChunkResult, OnFinished, Operation, Reject, Signals, WINDOW_MAX, Wait,
 };
 
 pub(crate) use combine::decode;
@@ -31,6 +31,8 @@ pub(crate) enum Presence {
     Present,
     /// It has finished the current training.
     Finished,
+    /// It has left the groups that need all their members.
+    Exiting,
     /// It has left the run, or is idle and has moved on.
     Gone,
 }
@@ -68,7 +70,13 @@ type Position = (u64, u32);
 struct Outcome {
     result: ChunkResult,
     mean: Blob,
-    opaque: Vec<Blob>,
+    opaque: Vec<(WorkerId, Blob)>,
+}
+
+impl Outcome {
+    fn bytes(&self) -> u64 {
+        (self.mean.len() + self.opaque.iter().map(|(_, bytes)| bytes.len()).sum::<usize>()) as u64
+    }
 }
 
 /// The calls of one group in one stage.
@@ -171,7 +179,7 @@ impl GroupCalls {
         let call = &open.values().next()?.chunk.call;
         let is_absent = |&worker: &WorkerId| match presence(worker) {
             Presence::Present => false,
-            Presence::Finished => call.group.on_finished == OnFinished::Fail,
+            Presence::Finished | Presence::Exiting => call.group.on_finished == OnFinished::Fail,
             Presence::Gone => !open.contains_key(&worker),
         };
         if let Some(worker) = call.group.members.iter().copied().find(is_absent) {
@@ -205,7 +213,12 @@ impl GroupCalls {
         out: &mut Vec<Effect>,
     ) {
         let Some(first) = contributions.values().next() else { return };
-        let mean = combine::mean(&contributions, first.chunk.call.operation.codecs(codecs).pull);
+        let mean = match first.chunk.call.operation {
+            Operation::Combine { element, reduction, .. } => {
+                Some(combine::tensors(&contributions, element, reduction))
+            }
+            ref operation => combine::mean(&contributions, operation.codecs(codecs).pull),
+        };
         let result = ChunkResult {
             call: first.chunk.call.id,
             index: first.chunk.index,
@@ -216,8 +229,10 @@ impl GroupCalls {
             steps,
             held_us: 0,
         };
-        let opaque = contributions.values().map(|own| &own.opaque).filter(|opaque| !opaque.is_empty());
-        let outcome = Outcome { result, mean: mean.unwrap_or_default(), opaque: opaque.cloned().collect() };
+        let is_reduced = matches!(first.chunk.call.operation, Operation::Combine { .. });
+        let senders = contributions.iter().filter(|(_, own)| !is_reduced && !own.opaque.is_empty());
+        let opaque = senders.map(|(&worker, own)| (worker, own.opaque.clone())).collect();
+        let outcome = Outcome { result, mean: mean.unwrap_or_default(), opaque };
         self.deliver(now, &contributions, &Ok(Arc::new(outcome)), out);
     }
 
@@ -232,6 +247,29 @@ impl GroupCalls {
             let position = (own.chunk.call.id.sequence, own.chunk.index);
             self.retained.entry(worker).or_default().insert(position, outcome.clone());
             reply(worker, own, outcome, now.0.saturating_sub(own.arrived.0), out);
+        }
+    }
+
+    /// Fails the chunks that a member has waited for longer than its timeout.
+    pub(crate) fn expire(
+        &mut self,
+        now: Time,
+        presence: impl Fn(WorkerId) -> Presence,
+        out: &mut Vec<Effect>,
+    ) {
+        let timeout = |own: &Contribution| {
+            let after_us = own.chunk.timeout_us.filter(|&us| now.0.saturating_sub(own.arrived.0) >= us)?;
+            Some((own.chunk.call.tag.clone(), after_us))
+        };
+        for index in self.open_indices() {
+            let Some((tag, after_us)) = self.open[&index].values().find_map(timeout) else { continue };
+            let missing = Vec::from_iter(missing(&self.open[&index], &presence));
+            // With no member missing, the chunk waits for the verdict on chunk 0.
+            if !missing.is_empty()
+                && let Some(contributions) = self.open.remove(&index)
+            {
+                self.deliver(now, &contributions, &Err(Reject::TimedOut { missing, tag, after_us }), out);
+            }
         }
     }
 
@@ -281,7 +319,7 @@ impl GroupCalls {
         let outcomes = self.retained.values().flatten();
         let outcomes = outcomes.filter_map(|(position, outcome)| Some((position, outcome.as_ref().ok()?)));
         let outcomes: BTreeMap<_, _> = outcomes.collect();
-        open as u64 + outcomes.values().map(|outcome| outcome.result.payload_bytes()).sum::<u64>()
+        open as u64 + outcomes.values().map(|outcome| outcome.bytes()).sum::<u64>()
     }
 }
 
@@ -291,9 +329,8 @@ fn missing<'a>(
     presence: &'a impl Fn(WorkerId) -> Presence,
 ) -> impl Iterator<Item = WorkerId> + 'a {
     let members = open.values().next().into_iter().flat_map(|first| &first.chunk.call.group.members);
-    members
-        .copied()
-        .filter(move |worker| !open.contains_key(worker) && presence(*worker) == Presence::Present)
+    let is_awaited = |worker| matches!(presence(worker), Presence::Present | Presence::Exiting);
+    members.copied().filter(move |worker| !open.contains_key(worker) && is_awaited(*worker))
 }
 
 /// Sends an outcome to every stream on which a contribution has arrived.
@@ -309,12 +346,14 @@ fn reply(
         Err(reason) => Reply::CallFailed { call, reason: reason.clone() },
         Ok(outcome) => {
             let mut result = Box::new(ChunkResult { held_us, ..outcome.result.clone() });
-            let mut payload = vec![outcome.mean.clone()];
-            if own.chunk.call.operation.delivers_to(worker) {
-                payload.extend(outcome.opaque.iter().cloned());
-            } else {
-                result.opaque.iter_mut().for_each(|(_, opaque)| *opaque = Opaque { bytes: 0, ..*opaque });
-            }
+            let operation = &own.chunk.call.operation;
+            let is_receiver = operation.delivers_to(worker);
+            let gets = |sender: WorkerId| is_receiver && operation.forwards(sender, worker);
+            let mut payload = vec![if is_receiver { outcome.mean.clone() } else { Blob::default() }];
+            result.mean_bytes = payload[0].len() as u32;
+            let forwarded = outcome.opaque.iter().filter(|(sender, _)| gets(*sender));
+            payload.extend(forwarded.map(|(_, bytes)| bytes.clone()));
+            result.opaque.iter_mut().filter(|(sender, _)| !gets(*sender)).for_each(|(_, own)| own.bytes = 0);
             Reply::ChunkResult { result, payload }
         }
     };

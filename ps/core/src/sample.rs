@@ -30,6 +30,7 @@ pub(crate) fn plan(mode: Mode, servers: u32, workers: u32) -> Plan {
             compute_threads: 1,
             interval: None,
             share: None,
+            process_group: None,
             evaluate_every: 1 << 40,
             overlap: true,
         },

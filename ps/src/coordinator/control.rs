@@ -111,6 +111,7 @@ impl Reader {
                 Event::Exited { session, worker, process, how }
             }
             (Body::Ask { number, question }, Role::Worker(_)) => Event::Asked { session, number, question },
+            (Body::Rank(notice), Role::Worker(_)) => Event::Rank { session, notice },
             (Body::Done, Role::Worker(_)) => Event::WorkerDone { session },
             (Body::Leave(report), Role::Worker(_)) => Event::WorkerLeft { session, report },
             (Body::Dropped { client, step }, Role::Worker(_)) => Event::Dropped { session, client, step },

@@ -6,6 +6,7 @@ use std::time::Duration;
 use crossbeam::channel::{Sender, TrySendError};
 use tokio::sync::mpsc;
 use windlass_common::ids::ShardId;
+use windlass_common::plan::Plan;
 use windlass_common::records::Overruns;
 use windlass_common::wire::{Begins, Body, Envelope, Profile, Replicas, Report, Stop};
 use windlass_ps_core::SessionId;
@@ -51,6 +52,8 @@ pub(crate) enum LineageEnd {
     /// The run goes on in a new lineage: with counts from the copies that servers have, and without them from
     /// its last checkpoint.
     RollBack(Option<Box<Counted>>),
+    /// The run starts again in a new lineage, with this plan.
+    Redefine(Box<Plan>),
 }
 
 /// The replica placement of a lineage, and the state that its shards begin with.
@@ -75,10 +78,14 @@ pub(crate) async fn tell(inputs: &Sender<Input>, mut input: Input) {
     }
 }
 
-/// The reason for closing all connections.
-pub(crate) fn in_words(keeps: bool) -> &'static str {
-    match keeps {
-        true => "the run is failing over to the remaining replicas",
-        false => "the run is rolling back to its last checkpoint",
+impl LineageEnd {
+    /// The reason for closing all connections.
+    pub(crate) fn reason(&self) -> &'static str {
+        match self {
+            Self::Stop(_) => "the run has ended",
+            Self::RollBack(Some(_)) => "the run is failing over to the remaining replicas",
+            Self::RollBack(None) => "the run is rolling back to its last checkpoint",
+            Self::Redefine(_) => "the run is starting again with the script's model",
+        }
     }
 }

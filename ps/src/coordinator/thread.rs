@@ -25,7 +25,7 @@ use crate::coordinator::curve::Curve;
 use crate::coordinator::decisions::{DECISIONS_FILE, Decisions};
 use crate::coordinator::evaluation_points::EvaluationPoints;
 use crate::coordinator::event_log::EventLog;
-use crate::coordinator::message::{Input, LineageEnd, Outgoing, PlacedShards, PlacementOnce, in_words};
+use crate::coordinator::message::{Input, LineageEnd, Outgoing, PlacedShards, PlacementOnce};
 use crate::coordinator::profiles::Profiles;
 use crate::coordinator::start::LineageStart;
 use crate::coordinator::summary::Tally;
@@ -203,6 +203,18 @@ impl Thread {
         Instant::now() + Duration::from_micros(deadline.0.saturating_sub(clock::now().0))
     }
 
+    /// Ends this lineage, and makes every process join the next.
+    fn hand_over(&mut self, end: LineageEnd) {
+        self.log.flush();
+        self.log.take_shortened(true);
+        for (_, session) in self.sessions.drain() {
+            session.connection.close(0, end.reason());
+        }
+        if let Some(ended) = self.ended.take() {
+            let _ = ended.send(end);
+        }
+    }
+
     fn take(&mut self, input: Input) {
         match input {
             Input::Attach { session, outgoing, connection } => {
@@ -356,16 +368,10 @@ impl Thread {
                         self.log_event(LoggedEvent::RolledBack { reason: why });
                     }
                 }
-                self.log.flush();
-                self.log.take_shortened(true);
-                for (_, session) in self.sessions.drain() {
-                    session.connection.close(0, in_words(keeps));
-                }
-                if let Some(ended) = self.ended.take() {
-                    let counted = || Counted { tally: self.tally.clone(), logged: self.logged.clone() };
-                    let _ = ended.send(LineageEnd::RollBack(keeps.then(|| Box::new(counted()))));
-                }
+                let counted = || Counted { tally: self.tally.clone(), logged: self.logged.clone() };
+                self.hand_over(LineageEnd::RollBack(keeps.then(|| Box::new(counted()))));
             }
+            Effect::Redefine(plan) => self.hand_over(LineageEnd::Redefine(plan)),
             Effect::Dealt { step, tasks } => self.log_event(LoggedEvent::Dealt(round_of(step, &tasks))),
             Effect::Opened { step, tasks } => self.log_event(LoggedEvent::Opened(round_of(step, &tasks))),
             Effect::Dropped { step, client } => self.log_event(LoggedEvent::Dropped { step, client }),

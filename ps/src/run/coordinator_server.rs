@@ -26,7 +26,7 @@ use crate::connections::flow_control::open_peer_sockets;
 use crate::connections::meter::Meters;
 use crate::coordinator::control::Control;
 use crate::coordinator::decisions::{self, DECISIONS_FILE};
-use crate::coordinator::message::{self, Input, LineageEnd, MESSAGES_MAX, PlacedShards, PlacementOnce, tell};
+use crate::coordinator::message::{Input, LineageEnd, MESSAGES_MAX, PlacedShards, PlacementOnce, tell};
 use crate::coordinator::start::{LineageStart, ResumeFrom};
 use crate::coordinator::thread::{self, CheckpointTarget};
 use crate::run::directory::{self, CHECKPOINTS, RunDirectory};
@@ -96,6 +96,10 @@ pub(crate) async fn coordinate(
             LineageEnd::RollBack(counted) => {
                 let copies = |counted| ResumeFrom::Copies(Some(counted));
                 resume = Some(counted.map_or(ResumeFrom::Checkpoint, copies));
+            }
+            LineageEnd::Redefine(plan) => {
+                at_length(|| directory.write_plan(&plan)).or_exit(Exit::System)?;
+                (options.plan, resume) = (*plan, Some(ResumeFrom::Checkpoint));
             }
         }
     }
@@ -257,8 +261,8 @@ async fn lineage(
         }
     };
     process.stop(&shared, matches!(end, LineageEnd::Stop(Stop::Completed))).await;
-    if let LineageEnd::RollBack(counted) = &end {
-        shared.connections.close(message::in_words(counted.is_some()));
+    if !matches!(end, LineageEnd::Stop(_)) {
+        shared.connections.close(end.reason());
         return Ok(match process.is_interrupted {
             true => LineageEnd::Stop(Stop::failed("server 0 was interrupted")),
             false => end,

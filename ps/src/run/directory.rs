@@ -47,8 +47,12 @@ impl RunDirectory {
         );
         create_directory(path).with_context(|| format!("could not create {}", path.display()))?;
         let directory = Self(path.to_owned());
-        directory.write(PLAN_FILE, plan.to_text().as_bytes())?;
+        directory.write_plan(plan)?;
         Ok(directory)
+    }
+
+    pub(crate) fn write_plan(&self, plan: &Plan) -> anyhow::Result<()> {
+        self.write(PLAN_FILE, plan.to_text().as_bytes())
     }
 
     pub(crate) fn path(&self) -> &Path {

@@ -161,7 +161,7 @@ async fn lineage(server: &mut ShardServer<'_>, within: Duration) -> Result<End, 
 
     let goes_back = plan.checkpoints.every != Every::Never
         || plan.cluster.replicas > 0
-        || plan.is_averaging()
+        || plan.restarts_together()
         || welcome.begins != Begins::Anew;
     let store = windlass_checkpoint::open(&welcome.checkpoints).or_exit(Exit::Input)?;
     let begins = Beginning {

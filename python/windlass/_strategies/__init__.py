@@ -4,7 +4,8 @@ from .average import Average
 from .base import Strategy
 from .choice import choose
 from .gradients import Gradients
+from .rank_updates import RankUpdates
 from .skipped import Skipped
 from .updates import Updates
 
-__all__ = ["Average", "Gradients", "Skipped", "Strategy", "Updates", "choose"]
+__all__ = ["Average", "Gradients", "RankUpdates", "Skipped", "Strategy", "Updates", "choose"]

@@ -14,7 +14,7 @@ from .._progress import Loop, Place, Progress
 from .._replica import Kind, Named, Replica
 
 # The complete final model, which the launcher puts in place of the servers' variables.
-_STATE_DICT_FILE = "state_dict.safetensors"
+STATE_DICT_FILE = "state_dict.safetensors"
 # Exists if the servers' variables belong to another model than the final one.
 _OTHER_MODEL_FILE = "other-model"
 # Checkpoints include the results of earlier trainings, up to this size in total.
@@ -188,9 +188,9 @@ class Strategy(abc.ABC):
         directory, state_dict, fits = self.launcher.directory, self.replica.state_dict(), self.fits_servers()
         is_stored = state_dict.keys() == self.variables.places.keys()
         if fits and is_stored and all(array.dtype == np.float32 for array in state_dict.values()):
-            (directory / _STATE_DICT_FILE).unlink(missing_ok=True)
+            (directory / STATE_DICT_FILE).unlink(missing_ok=True)
         else:
-            _model_file.write(directory / _STATE_DICT_FILE, state_dict)
+            _model_file.write(directory / STATE_DICT_FILE, state_dict)
         if fits:
             (directory / _OTHER_MODEL_FILE).unlink(missing_ok=True)
         else:

@@ -72,7 +72,7 @@ class Gradients(Pushing):
     def _after_step(self, examples: int, loss: float | None) -> None:
         (pieces, lr), deferred = self._pending, self._deferred_metrics
         self._pending, self._deferred_metrics = ([], lr), None
-        self._record_position()
+        self._before_push()
         self._push(pieces, examples, loss, lr)
         self.load_pulled()
         self._stop_if_asked()

@@ -31,12 +31,16 @@ class Pushing(Strategy):
         self.step = 0
         self.values = connection.values
         self._point, self._board = connection.restart_point, Board(connection)
-        self._local: LocalState = self._point["files"]
         # The variables that have not been trained so far. A lossy codec must not change them.
         self._frozen = {name for name, kind in replica.kinds().items() if kind is Kind.FROZEN}
         # Whether the script has been restarted, and has not taken a step since.
         self._is_catching_up = False
         self._snapshot_position = self._pushed_position = self.progress.position(Place.BATCH)
+
+    @property
+    def _local(self) -> LocalState:
+        files: LocalState = self._point["files"]
+        return files
 
     @classmethod
     def load_restart_point(cls, connection: Connection, starting_digest: str, resume: bool) -> None:
@@ -206,8 +210,8 @@ class Pushing(Strategy):
                 raise refused(f"{name} was frozen at join(), so the servers do not store it", hint=hint)
             self._frozen.remove(name)
 
-    def _record_position(self) -> None:
-        """Call this before a push, so that the record exists if the push counts."""
+    def _before_push(self) -> None:
+        """Records the script's position, so that the record exists if the push counts."""
         position = self.progress.next_position()
         self._pushed_position = position or self._pushed_position
         self._local.save_position(self.step, position)

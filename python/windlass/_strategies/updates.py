@@ -3,9 +3,11 @@
 import sys
 import threading
 import time
+from collections.abc import Collection
 
 import numpy as np
 
+from .. import _tree
 from .._connection import Connection
 from .._errors import refused
 from .._layout import Flat
@@ -35,13 +37,29 @@ class Updates(Pushing):
         self._local_steps, self._local_examples, self._last_sync = 0, 0, time.monotonic()
         self._loss: float | None = None
         self._background_push: threading.Thread | None = None
+        # The digests of the buffers that have not changed yet, or None before the first pull.
+        self._constants: dict[str, str] | None = None
 
     def load_pulled(self) -> None:
+        if self._constants is None:
+            # A lossy codec must not round constant buffers, such as the frequencies of a rotary embedding.
+            self._constants = self._digests(self.variables.statistics if self.launcher.is_compressed else [])
+            self._frozen.update(self._constants)
         super().load_pulled()
         self.base = self.values
         if self.replica.rounds_parameters:
             # Measure the next update from the rounded parameters, so that it excludes the rounding error.
             self.base = self.variables.pack(self.replica, self.variables.empty())
+
+    def _digests(self, names: Collection[str]) -> dict[str, str]:
+        return {name: _tree.digest([array]) for name, array in self.replica.read(names).items()}
+
+    def _check_constants(self) -> None:
+        """Notices buffers that have changed."""
+        constants = self._constants or {}
+        for name, _ in self._digests(constants).items() - constants.items():
+            del constants[name]
+            self._frozen.remove(name)
 
     def _on_assignment(self) -> None:
         self._wait_for_background_push()
@@ -57,6 +75,12 @@ class Updates(Pushing):
         self._loss = loss
         if self._takes_local_steps:
             self.client.step_alone()
+        self._check_epoch_length()
+        has_reply = self._background_push is not None and not self._background_push.is_alive()
+        if has_reply or self._is_due():
+            self._synchronize()
+
+    def _check_epoch_length(self) -> None:
         sees_epochs = self.progress.is_in_epoch if self.replica.is_copy else self.progress.is_tracked
         if self._has_epoch_rounds and not (self.epoch_examples or sees_epochs):
             raise refused(
@@ -65,9 +89,6 @@ class Updates(Pushing):
                 hint="pass the loader to join(), partition the data with windlass.shard(), or set "
                 "`--sync-every`",
             )
-        has_reply = self._background_push is not None and not self._background_push.is_alive()
-        if has_reply or self._is_due():
-            self._synchronize()
 
     def _is_due(self) -> bool:
         if self._has_epoch_rounds:
@@ -93,6 +114,7 @@ class Updates(Pushing):
 
     def _synchronize(self, is_last: bool = False) -> None:
         self._check_frozen(_UNFREEZE_HINT)
+        self._check_constants()
         local = self.variables.pack(
             self.replica, self.variables.empty() if self._syncs_in_background else self._delta
         )
@@ -105,7 +127,7 @@ class Updates(Pushing):
             if not (is_last or self._is_due()):
                 return
         self._compute_delta(local)
-        self._record_position()
+        self._before_push()
         examples, self._local_steps, self._local_examples = self._local_examples, 0, 0
         if self._syncs_in_background and not is_last:
             self._background_push = threading.Thread(target=self._push_in_background, args=(examples,))
@@ -128,7 +150,7 @@ class Updates(Pushing):
             # statistics.
             current = self.variables.empty()
             self.client.fetch(current)
-            for place in map(places.__getitem__, self.variables.statistics):
+            for place in (places[name] for name in self.variables.statistics if name not in self._frozen):
                 self._delta[place] += current[place] - self.base[place]
 
     def _push_in_background(self, examples: int) -> None:

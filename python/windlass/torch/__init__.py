@@ -163,3 +163,7 @@ if not is_alone():
     _registry.install()
     _hooks.install()
     _schedules.install()
+if torch.distributed.is_available():
+    from . import _distributed
+
+    _distributed.install()

@@ -6,7 +6,7 @@ module would be saved with it, so `backward` and `load_state_dict` are wrapped.
 
 import functools
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import nn
@@ -19,7 +19,17 @@ from ._training import Training, loss_of
 # The value of `reduction="sum"` in an autograd node.
 _SUM = 2
 
+
+class RankObserver(Protocol):
+    """What follows a script that has opened a process group, in place of a `Training`."""
+
+    def backward(self, run_backward: Callable[[], None], loss: float | None) -> None: ...
+    def after_step(self, optimizer: Optimizer) -> None: ...
+    def before_load(self, module: nn.Module) -> None: ...
+
+
 _training: Training | None = None
+rank_observer: RankObserver | None = None
 # Called before each backward pass and step. It lets an unmodified script join.
 before_training: Callable[[], None] | None = None
 _is_in_backward = False
@@ -49,6 +59,8 @@ def install() -> None:
 
     @functools.wraps(load_state_dict)
     def observed_load(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        if rank_observer is not None:
+            rank_observer.before_load(module)
         result = load_state_dict(module, *args, **kwargs)
         if (training := current()) is not None and training.replica.owns(module):
             training.strategy.weights_loaded()
@@ -67,13 +79,14 @@ def _on_backward(run_backward: Callable[[], None], tensors: Any) -> None:
         return run_backward()
     if before_training is not None:
         before_training()
-    if (training := current()) is None:
+    training = current()
+    if (observer := training or rank_observer) is None:
         return run_backward()
-    if training.strategy.averages and not training.strategy.progress.steps:
+    if training is not None and training.strategy.averages and not training.strategy.progress.steps:
         _check_reduction(tensors, training)
     _is_in_backward = True
     try:
-        training.backward(run_backward, loss_of(tensors))
+        observer.backward(run_backward, loss_of(tensors))
     finally:
         _is_in_backward = False
 
@@ -109,7 +122,9 @@ def _before_step(
 
 
 def _after_step(optimizer: Optimizer, *_: Any) -> None:
-    if _stepping:
+    if rank_observer is not None:
+        rank_observer.after_step(optimizer)
+    elif _stepping:
         _stepping.pop()
         if not _stepping and (training := current()) is not None:
             training.after_step(optimizer)

@@ -41,6 +41,8 @@ class Request:
 
 def begin(request: Request) -> PartitionedLoader | None:
     """Finishes any earlier training, begins a new one, and returns its loader."""
+    if _session.log_as_rank is not None:
+        _session.check_single_process("torch.join")
     finish()
     _check(request)
     _session.has_local_group = _group.has_peers()

@@ -110,7 +110,9 @@ class Training:
 
 def loss_of(tensors: Any) -> float | None:
     """Returns the value that `backward()` was called on, if that is a single number, without loss scaling."""
-    if not isinstance(tensors, torch.Tensor) or tensors.numel() != 1 or tensors.is_complex():
+    # Reading a distributed tensor would be a collective call.
+    is_local = isinstance(tensors, torch.Tensor) and type(tensors).__name__ != "DTensor"
+    if not is_local or tensors.numel() != 1 or tensors.is_complex():
         return None
     scalers = [scaler for scaler in _registry.live(torch.amp.GradScaler) if scaler.is_enabled()]
     return float(tensors.detach()) / (scalers[-1].get_scale() if scalers else 1)

@@ -2,6 +2,7 @@
 
 import functools
 import gc
+import traceback
 import weakref
 from collections.abc import Iterator
 from typing import Any
@@ -14,19 +15,31 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data import DataLoader
 
 from .. import _session
-from .._errors import warn
-from .._launcher import launcher
+from .._errors import refused, warn
+from .._launcher import launcher, world_size
 from . import _group, _hooks, _join, _registry
 from ._data import PartitionedLoader
 from ._order import Division
 
 # The attribute of a DataLoader that holds its partitioned counterpart.
 _ATTRIBUTE = "_windlass"
+_LIGHTNING = "Lightning's Trainer", 'pass strategy="ddp", and the number of workers per node as devices='
+# The packages of trainers, each with its name and with how to make it open a process group.
+_TRAINERS = {
+    "lightning.pytorch.": _LIGHTNING,
+    "pytorch_lightning.": _LIGHTNING,
+    "transformers.trainer": (
+        "The Trainer of Transformers",
+        "without GPUs, pass use_cpu=True to TrainingArguments",
+    ),
+}
 
 # The optimizers that have been considered for a training.
 _seen: weakref.WeakSet[Optimizer] = weakref.WeakSet()
-# Whether the script has called `join` itself, after which nothing is guessed any more.
+# Whether the script has called `join` or opened a process group, after which nothing is guessed any more.
 is_disabled = False
+# Whether the script has been given the length of a partitioned loader.
+has_guessed_length = False
 # The loaders that are yielding all of their data because the model is in evaluation mode.
 _evaluating: list[PartitionedLoader] = []
 
@@ -41,7 +54,9 @@ def install() -> None:
 
     @functools.wraps(length)
     def partitioned_length(loader: DataLoader[Any]) -> int:
+        global has_guessed_length
         count = _guess_length(loader) if _may_train(loader) else None
+        has_guessed_length |= count is not None
         return length(loader) if count is None else count
 
     DataLoader.__iter__ = partitioned_iter  # type: ignore[method-assign, assignment]
@@ -128,6 +143,7 @@ def _join_if_new(loader: DataLoader[Any] | None = None) -> None:
     parameters = [p for optimizer in new for p in _registry.parameters_of(optimizer)]
     if not parameters or any(nn.parameter.is_lazy(p) for p in parameters):
         return
+    _check_no_trainer()
     _seen.update(new)
     training = _hooks.current()
     known = set() if training is None else {id(p) for p in training.replica.parameters().values()}
@@ -141,6 +157,18 @@ def _join_if_new(loader: DataLoader[Any] | None = None) -> None:
     optimizers = _registry.optimizers()
     counterpart = None if loader is None else _counterpart(loader)
     _join.begin(_join.Request(_modules_of(optimizers), optimizers, counterpart))
+
+
+def _check_no_trainer() -> None:
+    """A trainer relies on the lengths of its loaders, so it has to partition them itself."""
+    if _group.has_peers() or world_size() == 1:
+        return
+    for frame, _ in traceback.walk_stack(None):
+        for package, (name, hint) in _TRAINERS.items():
+            if str(frame.f_globals.get("__name__")).startswith(package):
+                raise refused(
+                    f"{name} has not opened a process group, so it runs as a single process", hint=hint
+                )
 
 
 def _modules_of(optimizers: list[Optimizer]) -> list[nn.Module]:

@@ -153,6 +153,7 @@ fn plan(mode: Mode, codecs: Codecs, workers: u32) -> Plan {
             compute_threads: 1,
             interval: None,
             share: None,
+            process_group: None,
             evaluate_every: EVALUATED,
             overlap: true,
         },

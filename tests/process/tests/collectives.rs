@@ -54,6 +54,7 @@ fn plan(servers: u32, shards_per_server: u32, workers: u32) -> Plan {
             compute_threads: 1,
             evaluate_every: 1 << 40,
             overlap: true,
+            process_group: None,
             interval: None,
             share: Some(Share::Average),
         },
@@ -222,7 +223,7 @@ fn reduce_and_gather_match_plain_loops_and_mismatches_name_both_workers() {
             (
                 from,
                 client
-                    .group(Group { id: GroupId(1 + from), members, on_finished: OnFinished::Fail })
+                    .group(Group { id: GroupId(1 + u64::from(from)), members, on_finished: OnFinished::Fail })
                     .unwrap(),
             )
         });

@@ -155,6 +155,7 @@ impl Config {
                 compute_threads: 1,
                 interval: None,
                 share: None,
+                process_group: None,
                 evaluate_every: 1 << 40,
                 overlap: true,
             },

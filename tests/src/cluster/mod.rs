@@ -364,6 +364,7 @@ impl<'a> Cluster<'a> {
                 other @ (coordinator::Effect::CheckpointCut { .. }
                 | coordinator::Effect::KeepCheckpoint(_)
                 | coordinator::Effect::Checkpointed { .. }
+                | coordinator::Effect::Redefine(_)
                 | coordinator::Effect::RollBack { .. }
                 | coordinator::Effect::Placed(_)
                 | coordinator::Effect::Replicated { .. }) => {

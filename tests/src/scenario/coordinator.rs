@@ -311,6 +311,8 @@ impl Played {
             Order::Cut { checkpoint, .. } => vec![Report::Taken { checkpoint: *checkpoint }],
             Order::Flush { number } => vec![Report::Flushed { number: *number }],
             Order::Finished { .. }
+            | Order::LeftGroups { .. }
+            | Order::Count { .. }
             | Order::Enter { .. }
             | Order::Assign { .. }
             | Order::WantCheckpoint
@@ -374,6 +376,7 @@ impl Played {
             }
             Effect::Checkpointed { number, failure: None } => format!("checkpoint {number} is complete"),
             Effect::Checkpointed { failure: Some(why), .. } => format!("no checkpoint: {why}"),
+            Effect::Redefine(plan) => format!("start again with {} variables", plan.model.variables.len()),
             Effect::RollBack { why, keeps: false } => format!("roll back: {why}"),
             Effect::RollBack { why, keeps: true } => format!("go on with the copies: {why}"),
             Effect::Placed(placed) => words::placed(&placed),

@@ -91,6 +91,7 @@ pub(super) fn plan(command: &Command, servers: u32, shards_per_server: u32) -> R
             compute_threads: 1,
             interval: None,
             share: None,
+            process_group: None,
             evaluate_every: command.or("evaluate", 1 << 40)?,
             overlap: true,
         },

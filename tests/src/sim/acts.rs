@@ -110,7 +110,9 @@ impl World<'_> {
                     }
                 }
             }
-            Effect::RollBack { .. } => panic!("the run goes back before anything else is done"),
+            Effect::RollBack { .. } | Effect::Redefine(_) => {
+                panic!("the run goes back before anything else is done")
+            }
             Effect::Placed(placed) => self.placed(placed),
             Effect::Replicated { .. } => {
                 self.progress_at = self.now;

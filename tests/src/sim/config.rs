@@ -279,6 +279,7 @@ impl Config {
                 compute_threads: 1,
                 interval: None,
                 share: None,
+                process_group: None,
                 evaluate_every: self.evaluate_every,
                 overlap: true,
             },

@@ -5,6 +5,7 @@
 
 mod compressor;
 mod cutting;
+mod tensor;
 
 use std::ops::Range;
 
@@ -19,6 +20,7 @@ use windlass_common::wire::{
 pub use compressor::Compressor;
 pub use cutting::Chunking;
 use cutting::Span;
+pub use tensor::Tensors;
 
 /// What a call needs to know besides its data.
 #[derive(Clone, Debug)]
@@ -37,6 +39,8 @@ pub struct Context {
     pub codecs: Codecs,
     /// The sizes of chunks, which must be the same on all members.
     pub chunking: Chunking,
+    /// How many microseconds the shards wait for other members, if not forever.
+    pub timeout_us: Option<u64>,
 }
 
 /// One member's input to a reduce.
@@ -87,7 +91,9 @@ pub struct Collective<'a> {
     step: Step,
     codecs: Codecs,
     chunking: Chunking,
+    timeout_us: Option<u64>,
     elements: Option<Elements<'a>>,
+    tensors: Option<Tensors<'a>>,
     /// The note of a reduce, or the bytes of a gather.
     opaque: &'a [u8],
     /// The opaque bytes in chunk 0, and in each later one.
@@ -133,14 +139,22 @@ impl<'a> Collective<'a> {
         Self::new(context, Operation::Gather { receivers }, bytes, first, 1)
     }
 
+    /// A call on tensors that have passed [`Tensors::check`]. It cannot be [restarted](Self::restart).
+    pub fn tensors(context: Context, tensors: Tensors<'a>, receivers: Option<Vec<WorkerId>>) -> Self {
+        let (operation, chunks) = (tensors.operation(receivers), tensors.chunks(context.chunking));
+        Self { tensors: Some(tensors), ..Self::new(context, operation, &[], 0, chunks) }
+    }
+
     fn new(context: Context, operation: Operation, opaque: &'a [u8], first: usize, chunks: usize) -> Self {
-        let Context { group, id, tag, step, shards, codecs, chunking } = context;
+        let Context { group, id, tag, step, shards, codecs, chunking, timeout_us } = context;
         let mut collective = Self {
             codecs: operation.codecs(codecs),
             call: Call { group, id, tag, operation },
             step,
             chunking,
+            timeout_us,
             elements: None,
+            tensors: None,
             opaque,
             opaque_sizes: (first, 0),
             answered: vec![false; chunks],
@@ -197,7 +211,10 @@ impl<'a> Collective<'a> {
         self.cursors[shard.index()].1 = index + shards;
         let mut payload = Vec::new();
         let segments = self.elements.as_mut().map(|own| own.encode(index, &mut payload)).unwrap_or_default();
-        let opaque = &self.opaque[self.opaque_range(index, self.opaque.len())];
+        let opaque = match &self.tensors {
+            Some(tensors) => tensors.input(index, self.chunking),
+            None => &self.opaque[self.opaque_range(index, self.opaque.len())],
+        };
         payload.extend_from_slice(opaque);
         let input = self.elements.as_ref().map(|elements| elements.input);
         let chunk = Chunk {
@@ -210,6 +227,7 @@ impl<'a> Collective<'a> {
             opaque: Opaque { bytes: opaque.len() as u32, total: self.opaque.len() as u64 },
             work: input.and_then(|input| input.work).filter(|_| index == 0),
             step: self.step,
+            timeout_us: self.timeout_us,
         };
         Some((chunk, payload))
     }
@@ -237,10 +255,12 @@ impl<'a> Collective<'a> {
         if let Some(elements) = &mut self.elements {
             elements.decode(index, result.is_finite.then_some(mean), self.codecs.pull)?;
         }
-        if index == 0 {
+        if let Some(tensors) = &mut self.tensors {
+            tensors.accept(result, payload, self.chunking)?;
+        } else if index == 0 {
             self.accept_first(result)?;
-        }
-        if index == 0 || self.elements.is_none() {
+            self.append_opaque(result, opaque)?;
+        } else if self.elements.is_none() {
             self.append_opaque(result, opaque)?;
         }
         self.answered[index as usize] = true;

@@ -427,7 +427,7 @@ async fn listen(
         let last = !matches!(told, CoordinatorMessage::Status(_));
         match told {
             CoordinatorMessage::Stop(_) => run.depart(Departure::Ended),
-            _ if last && run.is_averaging.load(Ordering::Relaxed) => run.depart(Departure::RolledBack),
+            _ if last && run.restarts_together.load(Ordering::Relaxed) => run.depart(Departure::RolledBack),
             _ => {}
         }
         // Nobody may be listening any more, and then nobody needs to be told.

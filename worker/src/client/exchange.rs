@@ -257,7 +257,7 @@ impl Client {
                 if self.watch.has_rolled_back() {
                     return Err(ClientError::RolledBack);
                 }
-                if !self.plan().is_averaging() {
+                if !self.plan().restarts_together() {
                     tracing::warn!(%error, "rejoining");
                 }
                 *rejoins += 1;
@@ -280,7 +280,7 @@ impl Client {
     }
 
     async fn join_again(&mut self, effects: &mut Vec<Effect>) -> Result<(), ClientError> {
-        if self.plan().is_averaging() {
+        if self.plan().restarts_together() {
             // Only the connections to other servers can be replaced: the loss of the control stream is a rollback.
             return self.reconnect(self.options.connect_deadline, effects).await;
         }

@@ -1,6 +1,7 @@
 //! Carries the collective calls of one group of workers to the shards and back.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::{try_join, try_join_all};
 use parking_lot::Mutex;
@@ -10,7 +11,9 @@ use windlass_common::plan::Plan;
 use windlass_common::wire::{
     self, Body, CHUNK_BYTES_MAX, CallId, NOTE_BYTES_MAX, TAG_BYTES_MAX, WEIGHT_RANGE,
 };
-use windlass_worker_core::collective::{Chunking, Collective, Compressor, Context, Gathered, Reduce};
+use windlass_worker_core::collective::{
+    Chunking, Collective, Compressor, Context, Gathered, Reduce, Tensors,
+};
 
 use super::control_stream::brief;
 use super::error::ClientError;
@@ -25,7 +28,6 @@ use super::timing::HeldTime;
 #[derive(Debug)]
 pub struct Group {
     pub(super) calls: Calls,
-    pub(super) compressor: Compressor,
 }
 
 /// The calls of a group.
@@ -40,17 +42,23 @@ pub(super) struct Calls {
     pub(super) step: Step,
     /// The streams of earlier calls, by shard. A call takes them, and puts back only those that end cleanly.
     streams: Vec<Option<CallStream>>,
+    timeout: Option<Duration>,
 }
 
 impl Group {
     pub(super) fn new(group: wire::Group, plan: &Plan, route: Arc<Route>, watch: Arc<RunWatch>) -> Self {
-        let compressor = Compressor::new(plan.codecs.push, plan.seed, route.envelope.worker);
         let (chunking, next) = (Chunking::new(plan.cluster.shards_per_server), CallId::default());
-        let calls = Calls { group, route, watch, chunking, next, step: Step(0), streams: Vec::new() };
-        Self { calls, compressor }
+        let (step, streams, timeout) = Default::default();
+        Self { calls: Calls { group, route, watch, chunking, next, step, streams, timeout } }
+    }
+
+    /// Makes later calls fail if they wait for a member for this long.
+    pub fn set_timeout(&mut self, timeout: Option<Duration>) {
+        self.calls.timeout = timeout;
     }
 
     /// Writes the weighted mean of the members' elements to `out`, summed in order of rank, and returns their notes.
+    /// `compressor` is the codec state of these gradients.
     /// `tag` says what the caller is doing, as a phrase that completes "worker 1 is ...".
     ///
     /// # Errors
@@ -59,12 +67,11 @@ impl Group {
         &mut self,
         input: Reduce<'_>,
         out: &mut [f32],
+        compressor: &mut Compressor,
         tag: &str,
     ) -> Result<Gathered, ClientError> {
         let context = self.calls.begin_reduce(&input, out.len(), tag)?;
-        let mut call = Collective::reduce(context, input, out, &mut self.compressor);
-        self.calls.run(&mut call).await.map_err(|error| self.calls.watch.explain(error))?;
-        Ok(call.finish())
+        self.run(Collective::reduce(context, input, out, compressor)).await
     }
 
     /// Sends every member's bytes to the receivers; `None` is all members. In a group of two, this is a
@@ -78,8 +85,30 @@ impl Group {
         receivers: Option<&[WorkerId]>,
         tag: &str,
     ) -> Result<Gathered, ClientError> {
-        let mut call = self.calls.begin_gather(bytes, receivers, tag)?;
+        let call = self.calls.begin_gather(bytes, receivers, tag)?;
+        self.run(call).await
+    }
+
+    /// Reduces or copies tensors, with the result going to the receivers; `None` is all members.
+    ///
+    /// # Errors
+    /// As [`reduce`](Self::reduce).
+    pub async fn exchange(
+        &mut self,
+        tensors: Tensors<'_>,
+        receivers: Option<&[WorkerId]>,
+        tag: &str,
+    ) -> Result<(), ClientError> {
+        tensors.check().map_err(ClientError::invalid)?;
+        let receivers = self.calls.checked_receivers(receivers)?;
+        let call = Collective::tensors(self.calls.begin(tag)?, tensors, receivers);
+        self.run(call).await.map(drop)
+    }
+
+    async fn run(&mut self, mut call: Collective<'_>) -> Result<Gathered, ClientError> {
         self.calls.run(&mut call).await.map_err(|error| self.calls.watch.explain(error))?;
+        // A connection has a limited number of streams, and a worker may have any number of groups.
+        std::mem::take(&mut self.calls.streams).into_iter().flatten().for_each(CallStream::finish);
         Ok(call.finish())
     }
 }
@@ -120,6 +149,15 @@ impl Calls {
         receivers: Option<&[WorkerId]>,
         tag: &str,
     ) -> Result<Collective<'a>, ClientError> {
+        let receivers = self.checked_receivers(receivers)?;
+        Ok(Collective::gather(self.begin(tag)?, bytes, receivers))
+    }
+
+    /// The receivers in the form that all members agree on.
+    fn checked_receivers(
+        &self,
+        receivers: Option<&[WorkerId]>,
+    ) -> Result<Option<Vec<WorkerId>>, ClientError> {
         let mut receivers = receivers.map(<[WorkerId]>::to_vec);
         if let Some(receivers) = &mut receivers {
             receivers.sort_unstable();
@@ -130,8 +168,7 @@ impl Calls {
                 )));
             }
         }
-        let receivers = receivers.filter(|receivers| *receivers != self.group.members);
-        Ok(Collective::gather(self.begin(tag)?, bytes, receivers))
+        Ok(receivers.filter(|receivers| *receivers != self.group.members))
     }
 
     fn begin(&mut self, tag: &str) -> Result<Context, ClientError> {
@@ -147,6 +184,7 @@ impl Calls {
             shards: self.route.shards(),
             codecs: self.route.codecs,
             chunking: self.chunking,
+            timeout_us: self.timeout.and_then(|timeout| timeout.as_micros().try_into().ok()),
         })
     }
 

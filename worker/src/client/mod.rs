@@ -16,6 +16,7 @@ mod io_driver;
 mod moments;
 mod overlapped;
 mod push_payload;
+mod rank;
 mod request;
 mod route;
 mod run_watch;
@@ -52,8 +53,7 @@ pub use windlass_worker_core::PushResult as Taken;
 use windlass_worker_core::{AckPolicy, Encoder, Event, Worker};
 pub use windlass_worker_core::{PushResult, Work};
 
-use windlass_worker_core::collective::Compressor;
-pub use windlass_worker_core::collective::{Gathered, Reduce};
+pub use windlass_worker_core::collective::{Compressor, Gathered, Reduce, Tensors};
 
 pub use blocking::{BlockingClient, BlockingGroup};
 pub use error::ClientError;
@@ -85,7 +85,7 @@ use crate::client::timing::ClientTiming;
 pub(crate) const POOLED_MODELS: usize = 2;
 
 /// How to reach a run.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct JoinOptions {
     /// The coordinator's address, `host:port`.
     pub coordinator: String,
@@ -234,13 +234,14 @@ impl Client {
             let cuts = SliceMap::new(&layout, &placement);
             let encoder = Encoder::of(&session.plan, &layout, &placement);
             let taken = PushResult::Unused;
-            watch.is_averaging.store(session.plan.is_averaging(), Ordering::Relaxed);
+            watch.restarts_together.store(session.plan.restarts_together(), Ordering::Relaxed);
             watch.set_stage(session.welcome.stage.stage);
             let route = Route::new(&endpoint, &session, &connections, within, &local_steps);
             let members = session.welcome.stage.world.clone();
             let world = wire::Group { id: GroupId::WORLD, members, on_finished: OnFinished::Skip };
-            let Group { calls: mut world, compressor } =
-                Group::new(world, &session.plan, Arc::clone(&route), Arc::clone(&watch));
+            let mut world = Group::new(world, &session.plan, Arc::clone(&route), Arc::clone(&watch)).calls;
+            let compressor =
+                Compressor::new(session.plan.codecs.push, session.plan.seed, route.envelope.worker);
             if session.plan.is_averaging() {
                 world.step = session.welcome.next.step;
             }

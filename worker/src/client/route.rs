@@ -169,6 +169,14 @@ impl Route {
     }
 }
 
+impl CallStream {
+    /// Ends a stream that has no request in flight.
+    pub(super) fn finish(mut self) {
+        // An error means that the stream has ended already.
+        let _ = self.requests.sender.finish();
+    }
+}
+
 impl Requests {
     pub(super) async fn send(&mut self, body: Body, payload: Option<Bytes>) -> Result<(), ClientError> {
         self.encode(body)?;

@@ -23,8 +23,8 @@ pub struct RunWatch {
     /// Whether the run is about to end, after a last checkpoint.
     pub(super) is_ending: AtomicBool,
     pub(super) is_stopping: AtomicBool,
-    /// Whether this is a worker of an averaging run, which never rejoins.
-    pub(super) is_averaging: AtomicBool,
+    /// Whether all workers restart when one process is lost, so that this one never rejoins.
+    pub(super) restarts_together: AtomicBool,
     stage: AtomicU32,
     departure: Mutex<Option<Departure>>,
     departed: Condvar,
@@ -48,11 +48,11 @@ impl RunWatch {
         *departure
     }
 
-    /// Replaces an error by [`ClientError::RolledBack`] if it means that this process has to be restarted. In an
-    /// averaging run that is true of every lost connection, unless the run has ended.
+    /// Replaces an error by [`ClientError::RolledBack`] if it means that this process has to be restarted. Where
+    /// all workers restart together, that is true of every lost connection, unless the run has ended.
     pub fn explain(&self, error: ClientError) -> ClientError {
         let is_cut_off = error.is_cut_off();
-        if is_cut_off && self.is_averaging.load(Ordering::Relaxed) {
+        if is_cut_off && self.restarts_together.load(Ordering::Relaxed) {
             self.depart(Departure::RolledBack);
         }
         if is_cut_off && self.has_rolled_back() { ClientError::RolledBack } else { error }

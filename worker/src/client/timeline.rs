@@ -76,6 +76,22 @@ impl Timeline {
         }
     }
 
+    /// Records that the worker has waited for a call of a process group, which ran on another thread.
+    pub fn waited(&self, since: Instant, now: Instant) {
+        let inner = &mut *self.0.lock();
+        inner.cursor.get_or_insert(now);
+        inner.until(since, Activity::Compute, None);
+        inner.until(now, Activity::Wait, None);
+    }
+
+    /// Ends a step that had no exchange of its own.
+    pub(super) fn stepped(&self, next: Step) {
+        let inner = &mut *self.0.lock();
+        inner.until(Instant::now(), Activity::Compute, None);
+        inner.recorder.count_push(inner.step, None);
+        inner.step = next;
+    }
+
     /// Notes the time that a push, or a part of it, took to encode.
     pub(super) fn encoded(&self, took: Duration) {
         let mut inner = self.0.lock();

@@ -61,6 +61,7 @@ pub(crate) fn plan(shards: u32) -> Plan {
             overlap: true,
             interval: None,
             share: None,
+            process_group: None,
         },
         optimizer: "sgd".parse().unwrap(),
         schedule: Schedule { rate: 0.1, warm_up: 0.0, shape: Shape::Constant },

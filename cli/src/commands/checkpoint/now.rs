@@ -34,6 +34,10 @@ async fn save(run: &str, address: &RunAddress) -> Outcome<String> {
     let connected = Observer::watch(&address.coordinator, &address.identity, CONNECT_TIMEOUT).await;
     let mut statuses = connected.or_fail(Exit::Network, format!("could not connect to run {run}"))?;
     let failure = |message: String| Failure::new(Exit::Run, message);
+    if statuses.plan().is_process_group() {
+        let message = format!("run {run} has no checkpoints, because its script opens a process group");
+        return Err(Failure::usage(message).with_hint("save checkpoints in the script, as under torchrun"));
+    }
     let finished = || {
         failure(format!("run {run} has finished training"))
             .with_hint("its final model is saved as model.safetensors in the run directory")

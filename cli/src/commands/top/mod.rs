@@ -78,7 +78,7 @@ async fn reconnect(flags: &TopFlags, plan: &Plan, cause: ClientError) -> Outcome
 /// Whether the run recovers from a checkpoint when it loses a server.
 fn can_recover(plan: &Plan, last: Option<&Status>) -> bool {
     let has_checkpoint = last.is_some_and(|status| status.checkpoints.newest.is_some());
-    plan.checkpoints.every != Every::Never || has_checkpoint
+    plan.checkpoints.every != Every::Never || has_checkpoint || plan.restarts_together()
 }
 
 /// The state of the command.

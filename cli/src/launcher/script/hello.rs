@@ -7,7 +7,9 @@ use windlass_common::codec::Codec;
 use windlass_common::plan::{Every, Membership, Mode, Plan, Share};
 
 use super::options::ScriptOptions;
+use super::resources;
 use crate::args::ModeName;
+use crate::launcher::rendezvous::{LocalRank, Node};
 
 /// The launcher's first message to a process.
 #[derive(Clone, Debug, Serialize)]
@@ -45,6 +47,14 @@ pub(super) struct Hello {
     evaluates: bool,
     /// In federated modes without rounds, a limit on the updates of all clients together.
     client_updates: Option<u64>,
+    /// What torchrun would tell a process about its node and its restarts.
+    pub(super) local_rank: u32,
+    local_size: u32,
+    pub(super) restarts: u32,
+    restarts_max: u32,
+    name: String,
+    /// The node's GPUs, if each worker sees only some of them.
+    all_gpus: Option<String>,
 }
 
 impl Hello {
@@ -53,6 +63,7 @@ impl Hello {
         let interval = plan.training.interval;
         let every = interval.map(|interval| interval.every);
         let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+        let local = options.node.as_ref().map_or(LocalRank::new(0, plan.cluster.workers), Node::local_rank);
         Self {
             rank: 0,
             size: plan.cluster.workers,
@@ -76,6 +87,12 @@ impl Hello {
             starts_over: false,
             evaluates: false,
             client_updates: options.client_updates,
+            local_rank: local.index,
+            local_size: local.count,
+            restarts: 0,
+            restarts_max: options.restarts,
+            name: plan.name.clone(),
+            all_gpus: resources::divided_gpus(local),
         }
     }
 

@@ -144,8 +144,8 @@ impl ScriptWorkers {
         };
         let failure = match exited.status.success() {
             true => Failure::new(Exit::Run, "the script exited without joining the run").with_hint(
-                "call windlass.torch.join, windlass.jax.join, windlass.join or windlass.train_clients, or use the \
-                 windlass.keras.Share callback",
+                "call windlass.torch.join, windlass.jax.join, windlass.join or windlass.train_clients, use the \
+                 windlass.keras.Share callback, or run a PyTorch script with `python -m windlass`",
             ),
             false => Failure::new(Exit::Run, format!("{} before the script joined the run", exited.message())),
         };
@@ -159,8 +159,9 @@ impl ScriptWorkers {
 }
 
 impl Script {
-    /// The process of one worker. The output of worker 0 is shown in the terminal.
+    /// The next process of one worker. The output of worker 0 is shown in the terminal.
     pub(super) fn program(&self, worker: WorkerId) -> Program {
+        self.requests.on_start(Role::Worker(worker));
         self.process(&self.sockets.path(worker), worker, worker.0 == 0)
     }
 

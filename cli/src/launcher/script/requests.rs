@@ -50,6 +50,8 @@ struct History {
     wants_restart: bool,
     starts_over: bool,
     restarts: u32,
+    /// The processes that have been started in this role.
+    starts: u32,
 }
 
 impl Requests {
@@ -60,6 +62,16 @@ impl Requests {
             restarts.saturating_mul(cluster.workers + cluster.servers).saturating_add(cluster.workers);
         let restarts_max = explained.saturating_add(SPARE_RESTARTS);
         Self { run: run.to_owned(), restarts_max, shown: Mutex::default(), processes: Mutex::default() }
+    }
+
+    /// Records that a process is about to start.
+    pub(super) fn on_start(&self, role: Role) {
+        self.processes.lock().entry(role).or_default().starts += 1;
+    }
+
+    /// How many processes have had this role before the latest, for whatever reason they ended.
+    pub(super) fn restarts_so_far(&self, role: Role) -> u32 {
+        self.processes.lock().get(&role).map_or(0, |history| history.starts.saturating_sub(1))
     }
 
     /// Records that a process has connected, and returns whether it starts over.

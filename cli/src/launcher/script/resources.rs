@@ -19,6 +19,12 @@ pub(super) fn environment(local: LocalRank) -> Vec<(OsString, OsString)> {
     variables.into_iter().filter_map(|(name, value)| Some((name.into(), value?.into()))).collect()
 }
 
+/// All GPUs of the node, if [`environment`] gives a worker only some of them.
+pub(super) fn divided_gpus(local: LocalRank) -> Option<String> {
+    let all = visible_gpus();
+    assign_gpus(&all, local).map(|_| all.join(","))
+}
+
 fn threads(local: LocalRank, available: usize) -> usize {
     local.cores.map_or(available / local.count as usize, |cores| cores as usize).clamp(1, available)
 }

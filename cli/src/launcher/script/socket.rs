@@ -74,14 +74,16 @@ impl Sockets {
         // Only the first worker's declaration is used.
         let mut sender = Some(sender);
         let mut tasks = JoinSet::new();
-        for &worker in workers {
+        for (offset, &worker) in (0..).zip(workers) {
             let listener = bind(&path(directory, worker))?;
             let (mut hello, admissions, sender) = (hello.clone(), admissions.clone(), sender.take());
             let (role, requests) = (Role::Worker(worker), Arc::clone(requests));
+            hello.local_rank += offset;
             tasks.spawn(async move {
                 // One process at a time uses the socket. After a restart, the next one connects.
                 while let Ok((stream, _)) = listener.accept().await {
                     (hello.rank, hello.starts_over) = (worker.0, requests.on_connect(role));
+                    hello.restarts = requests.restarts_so_far(role);
                     let connection = Connection::new(stream, role, &requests);
                     if let Err(error) = serve(connection, &hello, &admissions, sender.as_ref()).await {
                         tracing::debug!(%error, rank = hello.rank, "a script disconnected");

@@ -37,7 +37,7 @@ impl FinalCheckpoint {
             *self = Self::Abandoned;
             return false;
         }
-        if !monitor.can_recover() || !monitor.is_training() {
+        if !monitor.can_recover() || !monitor.is_training() || plan.is_process_group() {
             return false;
         }
         let request = if plan.is_averaging() && plan.checkpoints.every != Every::Never {

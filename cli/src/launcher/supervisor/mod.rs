@@ -30,6 +30,7 @@ use super::signals::Interrupts;
 use crate::error::{Failure, Outcome, interrupted};
 use crate::evaluation::evaluator::{EvalBackend, EvalEvent};
 use crate::run_dir::metrics::MetricsWriter;
+use crate::run_dir::{PLAN_FILE, read_plan};
 use crate::ui::format::counted;
 use crate::ui::progress::ProgressReporter;
 use final_checkpoint::FinalCheckpoint;
@@ -59,7 +60,7 @@ pub(super) struct Supervisor {
     final_checkpoint: FinalCheckpoint,
     /// The workers that have not been started yet.
     waiting_workers: VecDeque<Role>,
-    /// After a rollback of an averaging run, the workers that are started again if they turn out to have exited.
+    /// After a rollback that restarts all workers, those that are started again if they turn out to have exited.
     needed_again: BTreeSet<Role>,
     /// Whether training has started, in this launch or an earlier one.
     has_trained: bool,
@@ -286,8 +287,10 @@ impl Supervisor {
         self.metrics.add_status(&status);
         if let Some(message) = self.monitor.on_status(status.clone())? {
             self.progress.reset_throughput();
-            self.progress.notice(&message);
-            if self.plan.is_averaging() {
+            if !self.has_new_model() {
+                self.progress.notice(&message);
+            }
+            if self.plan.restarts_together() {
                 self.needed_again = self.processes.roles().into_iter().filter(is_worker).collect();
             }
         }
@@ -313,6 +316,14 @@ impl Supervisor {
             Some(message) => Err(interrupted().with_details(vec![message])),
             None => Ok(()),
         }
+    }
+
+    /// Whether a new lineage has begun because the script of a process group has defined its model.
+    fn has_new_model(&mut self) -> bool {
+        let Some(known) = &mut self.plan.training.process_group else { return false };
+        let stored = read_plan(&self.processes.directory().join(PLAN_FILE)).ok();
+        let current = stored.and_then(|plan| plan.training.process_group).unwrap_or(*known);
+        std::mem::replace(known, current) != current
     }
 
     /// Starts the scripts that had run to their end before a rollback. A script that has failed may be about to end

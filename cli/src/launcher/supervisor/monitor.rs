@@ -92,8 +92,8 @@ impl RunMonitor {
     /// Whether the run can recover a lost server from a standby or a checkpoint.
     pub(super) fn can_recover(&self) -> bool {
         let latest = self.status.as_ref().and_then(|status| status.checkpoints.newest);
-        // An averaging run can always return to its initial checkpoint.
-        let has_checkpoint = latest.is_some() || self.plan.is_averaging();
+        // Such a run can always return to its beginning.
+        let has_checkpoint = latest.is_some() || self.plan.restarts_together();
         self.plan.cluster.replicas > 0 || self.plan.checkpoints.every != Every::Never || has_checkpoint
     }
 
@@ -148,8 +148,10 @@ impl RunMonitor {
         let has_rolled_back = rollback::has_happened(self.status.as_ref(), &status);
         // A new run also loads a checkpoint if it was given initial parameters.
         let is_new_run = self.status.is_none() && status.steps == 0 && status.checkpoints.newest.is_some();
-        let message =
-            (has_rolled_back && !is_new_run).then(|| rollback::message(self.status.as_ref(), &status));
+        let message = (has_rolled_back && !is_new_run).then(|| match self.plan.is_process_group() {
+            true => rollback::PROCESS_GROUP_MESSAGE.to_owned(),
+            false => rollback::message(self.status.as_ref(), &status),
+        });
         if has_rolled_back {
             rollback::discard_evaluations(&mut self.evaluations, &status);
         }

@@ -7,6 +7,10 @@ use windlass_common::wire::Status;
 
 use crate::ui::format::counted;
 
+/// What a rollback means for a script that has opened a process group.
+pub(super) const PROCESS_GROUP_MESSAGE: &str =
+    "all workers start again, and the script's own checkpoint decides where training continues";
+
 /// Whether the run has rolled back since the status `before`, or has resumed from an earlier launch.
 pub(super) fn has_happened(before: Option<&Status>, now: &Status) -> bool {
     now.checkpoints.lineage > before.map(|status| status.checkpoints.lineage).unwrap_or_default()

@@ -1,4 +1,4 @@
-//! Decodes the contributions to a chunk, and computes their mean.
+//! Decodes the contributions to a chunk, and reduces them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,6 +6,7 @@ use std::sync::Arc;
 use windlass_common::blob::Blob;
 use windlass_common::codec::Codec;
 use windlass_common::ids::WorkerId;
+use windlass_common::kernels::elementwise::{self, Element, Reduction};
 use windlass_common::kernels::reduce::mean_by_weight;
 use windlass_common::wire::{Chunk, Reject};
 
@@ -36,6 +37,17 @@ pub(crate) fn decode(chunk: &Chunk, payload: Blob, codec: Codec) -> Result<(Arc<
         (encoded, start) = (&encoded[bytes.len()..], end);
     }
     Ok((Arc::new(elements), opaque.into()))
+}
+
+/// The reduction of the members' opaque bytes, which have equal lengths, in order of rank.
+pub(super) fn tensors(
+    contributions: &BTreeMap<WorkerId, Contribution>,
+    element: Element,
+    reduction: Reduction,
+) -> Blob {
+    let tensors = Vec::from_iter(contributions.values().map(|own| &*own.opaque));
+    let len = tensors.first().map_or(0, |first| first.len());
+    Blob::filled(len, |out| elementwise::reduce(element, reduction, &tensors, out))
 }
 
 /// The weighted mean in order of rank, encoded segment by segment; `None` if a contribution is flagged as not finite.

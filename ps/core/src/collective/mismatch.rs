@@ -18,7 +18,9 @@ pub(super) fn find(contributions: &BTreeMap<WorkerId, Contribution>) -> Option<R
 
 fn is_same(a: &Chunk, b: &Chunk) -> bool {
     let lengths = |chunk: &Chunk| Vec::from_iter(chunk.segments.iter().map(|segment| segment.elements));
-    a.call == b.call && lengths(a) == lengths(b)
+    let reduced =
+        |chunk: &Chunk| matches!(chunk.call.operation, Operation::Combine { .. }).then_some(chunk.opaque);
+    a.call == b.call && lengths(a) == lengths(b) && reduced(a) == reduced(b)
 }
 
 /// The tag of a call, and if `other` has the same tag, what else sets it apart.
@@ -34,6 +36,8 @@ fn describe(call: &Call, other: &Call) -> String {
             format!("{tag} ({elements} elements, in tensors whose lengths have the hash {hash:016x})")
         }
         (Operation::Mean { elements, .. }, _) => format!("{tag} (a mean of {elements} elements)"),
+        (Operation::Combine { bytes, .. }, _) => format!("{tag} (a reduction of {bytes} bytes)"),
+        (Operation::Copy { bytes, .. }, _) => format!("{tag} (a copy of {bytes} bytes)"),
         (Operation::Gather { receivers: None }, _) => format!("{tag} (a gather to all workers)"),
         (Operation::Gather { receivers: Some(receivers) }, _) => {
             format!("{tag} (a gather to the workers {:?})", ranks(receivers))

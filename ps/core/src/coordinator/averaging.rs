@@ -24,15 +24,13 @@ pub(super) struct Averaging {
     is_requested: bool,
     /// Whether a restart point waits to become a checkpoint.
     is_ready: bool,
-    /// Why the run is about to roll back, and since when.
-    rollback: Option<(String, Time)>,
 }
 
 impl Averaging {
     /// The state of a run that starts from this state; `None` unless it is an averaging run.
     pub(super) fn new(plan: &Plan, state: &RunState) -> Option<Self> {
         let counts = WorkCounts { steps: Step(state.steps), examples: state.examples, records: 0 };
-        let new = Self { restart_point: (counts, 0), is_requested: false, is_ready: false, rollback: None };
+        let new = Self { restart_point: (counts, 0), is_requested: false, is_ready: false };
         plan.is_averaging().then_some(new)
     }
 
@@ -82,26 +80,24 @@ impl Coordinator {
     /// Whether the run cannot continue without this worker's process.
     pub(super) fn is_irreplaceable(&self, id: WorkerId) -> bool {
         let is_needed = self.workers.get(&id).is_some_and(|worker| worker.state != WorkerState::Left);
-        self.averaging.is_some() && self.phase == Phase::Training && is_needed && !self.may_exit(id)
+        self.plan.restarts_together() && self.phase == Phase::Training && is_needed && !self.may_exit(id)
     }
 
     /// Rolls the run back, as soon as the checkpoint that is being written is complete.
     pub(super) fn roll_back_soon(&mut self, now: Time, why: String) {
-        if let Some(averaging) = &mut self.averaging {
-            averaging.rollback.get_or_insert((why, now));
-        }
+        self.rollback.get_or_insert((why, now));
     }
 
     pub(super) fn is_rolling_back(&self) -> bool {
-        self.averaging.as_ref().is_some_and(|averaging| averaging.rollback.is_some())
+        self.rollback.is_some()
     }
 
     pub(super) fn roll_back_if_due(&mut self, now: Time, out: &mut Vec<Effect>) {
-        let Some(Averaging { rollback: Some((why, since)), restart_point, is_ready, .. }) = &self.averaging
-        else {
-            return;
-        };
-        let is_saving = *is_ready || self.checkpoints.is_running() || !self.flushes.is_done(restart_point.1);
+        let Some((why, since)) = &self.rollback else { return };
+        let is_saving =
+            self.averaging.as_ref().is_some_and(|Averaging { restart_point, is_ready, .. }| {
+                *is_ready || self.checkpoints.is_running() || !self.flushes.is_done(restart_point.1)
+            });
         if self.checkpoints.is_last() {
             // The run is shutting down. Shard 0 gets a second to report that its restart point is still current.
             if !is_saving && now >= since.plus_seconds(1) {

@@ -180,7 +180,10 @@ impl Coordinator {
 
     pub(super) fn checkpoint_asked(&mut self, now: Time, session: SessionId, out: &mut Vec<Effect>) {
         // In a run that is to end the last one is being taken already.
-        if self.observers.contains(&session) && self.checkpoints.last.is_none() {
+        if self.observers.contains(&session)
+            && self.checkpoints.last.is_none()
+            && !self.plan.is_process_group()
+        {
             self.checkpoints.asked = true;
             self.checkpoint_if_due(now, out);
         }
@@ -466,7 +469,7 @@ impl Coordinator {
     pub(super) fn server_gone(&mut self, why: String, out: &mut Vec<Effect>) {
         let keeps = self.plan.cluster.replicas > 0 && self.is_placed();
         let has_none = self.checkpoints.every == Every::Never && self.checkpoints.status.newest.is_none();
-        if !keeps && has_none && self.averaging.is_none() {
+        if !keeps && has_none && !self.plan.restarts_together() {
             self.fail(why, out);
         } else if !self.has_ended() {
             self.failure = Some(why.clone());

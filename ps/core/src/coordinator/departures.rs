@@ -107,7 +107,10 @@ impl Coordinator {
                 worker.why_lost = why;
             }
         }
-        self.give_up_stalled(now, out);
+        // One rank may evaluate or upload the model for hours after the others have reached their end.
+        if !self.is_rank_exiting {
+            self.give_up_stalled(now, out);
+        }
     }
 
     fn give_up_stalled(&mut self, now: Time, out: &mut Vec<Effect>) {

@@ -2,8 +2,11 @@
 
 use windlass_common::exit::FailureKind;
 use windlass_common::ids::{ClientId, MembershipVersion, ServerId, ShardId, Step, WorkerId};
+use windlass_common::plan::Plan;
 use windlass_common::records::Placed;
-use windlass_common::wire::{Body, Entry, Member, Meter, Order, Question, Report, Stop, Task, WorkerReport};
+use windlass_common::wire::{
+    Body, Entry, Member, Meter, Order, Question, RankNotice, Report, Stop, Task, WorkerReport,
+};
 
 use super::checkpoints::Complete;
 use super::replica_placement::Copy;
@@ -79,6 +82,13 @@ pub enum Event {
         process: u32,
         /// How it ended, in words.
         how: String,
+    },
+    /// A rank of a process group has sent a notice.
+    Rank {
+        /// Its control stream.
+        session: SessionId,
+        /// What it reports.
+        notice: RankNotice,
     },
     /// A worker has done its part, and waits for the result.
     WorkerDone {
@@ -283,6 +293,8 @@ pub enum Effect {
         /// Why it has failed.
         failure: Option<String>,
     },
+    /// This coordinator is done, and another one starts the run again with this plan. Every process joins again.
+    Redefine(Box<Plan>),
     /// This coordinator is done, and another one goes on with the run in a new lineage. Every process joins
     /// again.
     RollBack {

@@ -10,6 +10,7 @@ mod explain;
 mod flushes;
 mod members;
 mod posts;
+mod process_group;
 mod progress;
 mod publishing;
 mod replica_placement;
@@ -124,6 +125,10 @@ pub struct Coordinator {
     publications: u64,
     /// `None` in a pushing run.
     averaging: Option<Averaging>,
+    /// Why the run is about to roll back, and since when.
+    rollback: Option<(String, Time)>,
+    /// Whether a rank of a process group has reached the end of its script.
+    is_rank_exiting: bool,
 }
 
 #[derive(Debug)]
@@ -262,6 +267,8 @@ impl Coordinator {
             posts: Posts::default(),
             publications: 0,
             averaging: Averaging::new(&plan, &state),
+            rollback: None,
+            is_rank_exiting: false,
             checkpoints,
             restore,
             results: BTreeMap::new(),
@@ -326,6 +333,7 @@ impl Coordinator {
             Event::WorkerLoaded { session } => self.worker_loaded(now, session, out),
             Event::ObserverJoined { session } => self.observer_joined(session, self.is_placed(), out),
             Event::WatcherJoined { session } => self.observer_joined(session, true, out),
+            Event::Rank { session, notice } => self.rank_noticed(session, notice, out),
             Event::WorkerDone { session } => self.worker_done(now, session, out),
             Event::WorkerLeft { session, report } => self.worker_left(now, session, report, out),
             Event::Heartbeat { session, step, local_steps, bytes_up, bytes_down } => {

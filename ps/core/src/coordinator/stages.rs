@@ -58,6 +58,7 @@ impl Coordinator {
             Question::Publish { upload, has_state, counts } => {
                 worker.publishing = Some(Publishing { request, upload, has_state, counts, flush: None });
             }
+            Question::DefineModel(variables) => self.define_model((id, request), variables, out),
             Question::Barrier { stage, .. } if stage > self.stages.stage => {
                 let current = self.stages.stage.training();
                 let reason = format!("{id} has skipped ahead of the run, which is at training {current}");
@@ -129,8 +130,8 @@ impl Coordinator {
         self.release_barriers(out);
         if self.averaging.is_some() {
             self.checkpoint_if_due(now, out);
-            self.roll_back_if_due(now, out);
         }
+        self.roll_back_if_due(now, out);
     }
 
     /// The workers whose clients no round may ask, in order of rank.

@@ -10,7 +10,6 @@ use windlass_common::wire::{CallWork, Outcome, Record, Report, Signals, WorkCoun
 
 use super::{Effect, Image, Shard};
 use crate::Time;
-use crate::collective::Complete;
 use crate::store::PushedGradient;
 
 /// The state of a shard in an averaging run.
@@ -66,21 +65,21 @@ impl Averaging {
 }
 
 impl<B: PushedGradient> Shard<B> {
-    /// Counts the work of a call. Returns the signals for its members, and the steps so far.
+    /// Counts the work that workers report, each under a sequence number. Returns the signals for them, and the steps so far.
     pub(super) fn count_work(
         &mut self,
         now: Time,
-        call: &Complete,
+        work: &[(WorkerId, u64, CallWork)],
         out: &mut Vec<Effect>,
     ) -> (Signals, Option<Step>) {
         let Some(before) = self.averaging.as_ref().map(|averaging| averaging.counts) else {
             return Default::default();
         };
-        let is_step = call.work().any(|(.., work)| work.is_step);
-        let mut recorded = Vec::from_iter(call.work().filter(|(.., work)| work.examples > 0));
+        let is_step = work.iter().any(|(.., work)| work.is_step);
+        let mut recorded = Vec::from_iter(work.iter().copied().filter(|(.., work)| work.examples > 0));
         if recorded.is_empty() && is_step {
             // The coordinator learns of steps from records alone.
-            recorded.extend(call.work().next());
+            recorded.extend(work.first());
         }
         let examples: u64 = recorded.iter().map(|(.., work)| u64::from(work.examples)).sum();
         let counts = WorkCounts {

@@ -74,13 +74,19 @@ impl<B: PushedGradient> Shard<B> {
 
     fn complete_chunk(&mut self, now: Time, group: GroupId, index: u32, out: &mut Vec<Effect>) {
         let Some(calls) = self.groups.get_mut(&group).filter(|_| self.started) else { return };
-        let presence = presence(&self.ledger, self.stage.is_idle());
+        let presence = presence(&self.ledger, &self.exiting, self.stage.is_idle());
         let Some(complete) = calls.take_if_complete(index, presence, out) else { return };
         let progress = match (group, index) {
-            (GroupId::WORLD, 0) => self.count_work(now, &complete, out),
+            (GroupId::WORLD, 0) => self.count_work(now, &Vec::from_iter(complete.work()), out),
             _ => Default::default(),
         };
         self.groups.entry(group).or_default().answer(now, complete, self.shape.codecs, progress, out);
+    }
+
+    /// Fails the calls that have outlasted their timeouts.
+    pub(super) fn expire_calls(&mut self, now: Time, out: &mut Vec<Effect>) {
+        let presence = presence(&self.ledger, &self.exiting, self.stage.is_idle());
+        self.groups.values_mut().for_each(|calls| calls.expire(now, &presence, out));
     }
 
     /// Forgets the calls, uploads and fetches of a worker's earlier incarnation.
@@ -93,7 +99,8 @@ impl<B: PushedGradient> Shard<B> {
 
     /// The workers that wait in a call, with their steps and what they wait for.
     pub(super) fn waiting_calls(&self) -> impl Iterator<Item = (WorkerId, Step, Wait)> {
-        let waiting = |calls| GroupCalls::waiting(calls, presence(&self.ledger, self.stage.is_idle()));
+        let waiting =
+            |calls| GroupCalls::waiting(calls, presence(&self.ledger, &self.exiting, self.stage.is_idle()));
         let all = self.groups.values().flat_map(waiting);
         all.map(|(worker, (own, wait))| {
             (worker, own.chunk.step, if self.started { wait } else { Wait::Start })
@@ -115,9 +122,10 @@ impl<B: PushedGradient> Shard<B> {
     }
 }
 
-fn presence(ledger: &Ledger, is_idle: bool) -> impl Fn(WorkerId) -> Presence {
+fn presence(ledger: &Ledger, exiting: &BTreeSet<WorkerId>, is_idle: bool) -> impl Fn(WorkerId) -> Presence {
     move |worker| match (ledger.is_done(worker), ledger.is_member(worker)) {
         (true, _) if !is_idle => Presence::Finished,
+        (false, true) if exiting.contains(&worker) => Presence::Exiting,
         (false, true) => Presence::Present,
         _ => Presence::Gone,
     }

@@ -120,6 +120,8 @@ pub struct Shard<B> {
     publications: Publications,
     /// `None` in a pushing run.
     averaging: Option<Averaging>,
+    /// The workers that have left their groups.
+    exiting: BTreeSet<WorkerId>,
 }
 
 /// Answers to this session go nowhere.
@@ -222,6 +224,7 @@ impl<B: PushedGradient> Shard<B> {
             notified: Time(0),
             publications: Publications::default(),
             averaging: None,
+            exiting: BTreeSet::new(),
         };
         shard.store.expect_kept(rules::versions_kept(plan));
         shard.store.update_by(&placement, &plan.model.updates);
@@ -363,6 +366,7 @@ impl<B: PushedGradient> Shard<B> {
         self.snapshots.tell_waiters(now, position, out);
         self.look_who_owes(now, out);
         self.tell_standing_if_due(now, out);
+        self.expire_calls(now, out);
         if now.seconds_since(self.notified) >= WAITING_NOTICE_S {
             self.notified = now;
             self.notify_waiting_calls(out);

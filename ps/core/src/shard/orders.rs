@@ -70,6 +70,11 @@ impl<B: PushedGradient> Shard<B> {
                 self.close_if_all_have_pushed(now, out);
                 self.release_parked(now, out);
             }
+            Order::LeftGroups { worker } => drop(self.exiting.insert(worker)),
+            Order::Count { worker, work } => {
+                let sequence = self.averaging.as_ref().map_or(0, |run| run.counts.records);
+                self.count_work(now, &[(worker, sequence, work)], out);
+            }
             Order::Enter { stage } => self.enter(now, stage, out),
             Order::Assign { worker, upload, publication, counts } => {
                 self.assign(now, (worker, upload), publication, counts, out);

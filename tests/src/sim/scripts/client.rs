@@ -167,9 +167,11 @@ impl<'a> Client<'a> {
             None => {
                 Group { id: GroupId::WORLD, members: self.stage.world.clone(), on_finished: OnFinished::Skip }
             }
-            Some([a, b]) => {
-                Group { id: GroupId(4 * a.0 + b.0), members: vec![a, b], on_finished: OnFinished::Fail }
-            }
+            Some([a, b]) => Group {
+                id: GroupId((4 * a.0 + b.0).into()),
+                members: vec![a, b],
+                on_finished: OnFinished::Fail,
+            },
         };
         // Groups do not share streams.
         if std::mem::replace(&mut self.group, group.id) != group.id {
@@ -186,6 +188,7 @@ impl<'a> Client<'a> {
             shards: plan.cluster.shards(),
             codecs: plan.codecs,
             chunking,
+            timeout_us: None,
         }
     }
 

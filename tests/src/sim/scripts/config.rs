@@ -116,6 +116,7 @@ fn plan(seed: u64, rng: &mut Rng, workers: u32) -> Plan {
             compute_threads: 1,
             evaluate_every: 5 + rng.below(40),
             overlap: true,
+            process_group: None,
             interval: None,
             share: Some(Share::Average),
         },

@@ -1,10 +1,11 @@
 //! The requests of a user's script, for threads that compute.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use windlass_common::ids::WorkerId;
-use windlass_common::wire::{self, WorkerReport};
-use windlass_worker_core::collective::{Gathered, Reduce};
+use windlass_common::wire::{self, CallWork, ModelVariable, WorkerReport};
+use windlass_worker_core::collective::{Compressor, Gathered, Reduce, Tensors};
 
 use super::{BlockingClient, here};
 use crate::client::error::ClientError;
@@ -112,6 +113,33 @@ impl BlockingClient {
         self.driver.drive(inner.interrupted.or(inner.client.post(key, value)))
     }
 
+    /// As [`Client::report_step`](crate::client::Client::report_step).
+    ///
+    /// # Errors
+    /// As there.
+    pub fn report_step(&mut self, work: CallWork) -> Result<(), ClientError> {
+        let inner = here(&mut self.place, &self.driver)?;
+        self.driver.drive(inner.client.report_step(work))
+    }
+
+    /// As [`Client::leave_groups`](crate::client::Client::leave_groups).
+    ///
+    /// # Errors
+    /// As there.
+    pub fn leave_groups(&mut self) -> Result<(), ClientError> {
+        let inner = here(&mut self.place, &self.driver)?;
+        self.driver.drive(inner.client.leave_groups())
+    }
+
+    /// As [`Client::define_model`](crate::client::Client::define_model).
+    ///
+    /// # Errors
+    /// As there.
+    pub fn define_model(&mut self, variables: Vec<ModelVariable>) -> Result<(), ClientError> {
+        let inner = here(&mut self.place, &self.driver)?;
+        self.driver.drive(inner.interrupted.or(inner.client.define_model(variables)))
+    }
+
     /// As [`Client::set_rate`](crate::client::Client::set_rate).
     ///
     /// # Errors
@@ -130,13 +158,24 @@ pub struct BlockingGroup {
 }
 
 impl BlockingGroup {
+    /// As [`Group::set_timeout`].
+    pub fn set_timeout(&mut self, timeout: Option<Duration>) {
+        self.group.set_timeout(timeout);
+    }
+
     /// As [`Group::reduce`].
     ///
     /// # Errors
     /// As there.
-    pub fn reduce(&mut self, input: Reduce<'_>, out: &mut [f32], tag: &str) -> Result<Gathered, ClientError> {
+    pub fn reduce(
+        &mut self,
+        input: Reduce<'_>,
+        out: &mut [f32],
+        compressor: &mut Compressor,
+        tag: &str,
+    ) -> Result<Gathered, ClientError> {
         self.check_process()?;
-        self.driver.drive(self.group.reduce(input, out, tag))
+        self.driver.drive(self.group.reduce(input, out, compressor, tag))
     }
 
     /// As [`Group::gather`].
@@ -151,6 +190,20 @@ impl BlockingGroup {
     ) -> Result<Gathered, ClientError> {
         self.check_process()?;
         self.driver.drive(self.group.gather(bytes, receivers, tag))
+    }
+
+    /// As [`Group::exchange`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn exchange(
+        &mut self,
+        tensors: Tensors<'_>,
+        receivers: Option<&[WorkerId]>,
+        tag: &str,
+    ) -> Result<(), ClientError> {
+        self.check_process()?;
+        self.driver.drive(self.group.exchange(tensors, receivers, tag))
     }
 
     fn check_process(&self) -> Result<(), ClientError> {

@@ -1,0 +1,100 @@
+//! Describes runs whose workers are the ranks of a `torch.distributed` job.
+//!
+//! Such a script opens its process group before it has a model, and continues from its own checkpoints. The run
+//! therefore starts with a placeholder model, saves no checkpoints, and starts over when it loses a process.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Every, Hosting, Membership, Mode, Model, Plan, PlanError, UpdateRule};
+use crate::codec::Patch;
+use crate::layout::{Initial, Variable};
+use crate::wire::ModelVariable;
+
+/// The state of a run whose script has opened a process group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ProcessGroup {
+    /// How often the script has replaced the plan's model. In sync it never does, since the servers need none.
+    pub revision: u32,
+}
+
+impl Plan {
+    /// Whether the workers are the ranks of a `torch.distributed` job.
+    pub fn is_process_group(&self) -> bool {
+        self.training.process_group.is_some()
+    }
+
+    /// Whether every worker restarts when one process is lost.
+    pub fn restarts_together(&self) -> bool {
+        self.is_averaging() || self.is_process_group()
+    }
+
+    /// This plan with the model that the script of a process group has built.
+    ///
+    /// # Errors
+    /// If the run has no process group, or its servers cannot hold the model.
+    pub fn with_model(&self, variables: Vec<ModelVariable>) -> Result<Self, PlanError> {
+        let mut plan = self.clone();
+        let Some(ProcessGroup { revision }) = &mut plan.training.process_group else {
+            let range = PlanError::range("the model", "defined twice", "only a process group may replace it");
+            return range.map(|()| plan);
+        };
+        *revision += 1;
+        let rule = |variable: &ModelVariable| match variable.is_statistic {
+            true => UpdateRule::Change,
+            false => UpdateRule::Optimizer { rate: 1.0, weight_decay: None },
+        };
+        let has_statistics = variables.iter().any(|variable| variable.is_statistic);
+        let updates = if has_statistics { variables.iter().map(rule).collect() } else { Vec::new() };
+        let variable = |ModelVariable { name, shape, .. }| Variable { name, shape, initial: Initial::Zeros };
+        let variables = variables.into_iter().map(variable).collect();
+        plan.model = Model { updates, ..Model::new(&self.model.name, variables) };
+        plan.check().map(|()| plan)
+    }
+
+    /// The flag that rules out a process group, and why.
+    pub fn process_group_obstacle(&self) -> Option<(&'static str, &'static str)> {
+        let (workers, interval) = (self.cluster.workers, self.training.interval);
+        let rounds = if let Mode::Fedavg(fedavg) = &self.mode { Some(fedavg) } else { None };
+        let is_supported =
+            matches!(self.mode, Mode::Sync { .. } | Mode::Async { .. } | Mode::Ssp { .. } | Mode::Fedavg(_));
+        let needs_all = "the script's collectives need every worker in every step";
+        let obstacles = [
+            (!is_supported, "this `--mode`", "use sync, async, ssp, diloco or fedavg"),
+            (
+                interval.is_some_and(|interval| matches!(interval.every, Every::Seconds(_))),
+                "a time in `--sync-every`",
+                "workers would synchronize at different steps and could deadlock against the script's collectives, \
+                 so pass a number of steps",
+            ),
+            (self.cluster.membership != Membership::Fixed, "`--membership elastic`", needs_all),
+            (matches!(self.mode, Mode::Sync { backup: 1.. }), "`--backup`", needs_all),
+            (
+                rounds.is_some_and(|round| [round.cohort, round.asked, round.quorum] != [workers; 3]),
+                "a `--cohort`, `--fraction` or `--quorum` below the number of workers",
+                needs_all,
+            ),
+            (rounds.is_some_and(|round| round.deadline_ms.is_some()), "`--round-deadline`", needs_all),
+            (rounds.is_some_and(|round| round.hosting != Hosting::Fixed), "`--hosting balanced`", needs_all),
+            (self.cluster.replicas > 0, "`--replicas`", "all workers restart when a server is lost"),
+            (
+                self.checkpoints.every != Every::Never,
+                "`--checkpoint-every`",
+                "the script saves and loads its own checkpoints",
+            ),
+            (
+                self.is_averaging() && Patch::of(self.codecs.pull).is_some(),
+                "this `--pull-codec`",
+                "in sync, use f32, bf16, f16 or int8",
+            ),
+        ];
+        obstacles.into_iter().find(|&(is_set, ..)| is_set).map(|(_, flag, why)| (flag, why))
+    }
+
+    pub(super) fn check_process_group(&self) -> Result<(), PlanError> {
+        match self.process_group_obstacle().filter(|_| self.is_process_group()) {
+            Some((flag, why)) => PlanError::range("the run", format!("a process group with {flag}"), why),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! Handles the requests of workers that are the ranks of a `torch.distributed` job.
+
+use windlass_common::ids::{ShardId, WorkerId};
+use windlass_common::wire::{ModelVariable, Order, Phase, RankNotice, Reject};
+
+use super::{Coordinator, Effect};
+use crate::SessionId;
+
+impl Coordinator {
+    pub(super) fn rank_noticed(&mut self, session: SessionId, notice: RankNotice, out: &mut Vec<Effect>) {
+        let Some(worker) = self.worker_at(session).filter(|_| self.plan.is_process_group()) else { return };
+        match notice {
+            RankNotice::Stepped(work) => {
+                out.push(Effect::Order { shard: ShardId(0), order: Order::Count { worker, work } });
+            }
+            RankNotice::Exiting => {
+                self.is_rank_exiting = true;
+                self.to_all_shards(&Order::LeftGroups { worker }, out);
+            }
+        }
+    }
+
+    /// Starts the run again with another model. The worker gets an answer only if that is impossible.
+    pub(super) fn define_model(
+        &mut self,
+        (worker, request): (WorkerId, u64),
+        variables: Vec<ModelVariable>,
+        out: &mut Vec<Effect>,
+    ) {
+        match self.plan.with_model(variables) {
+            Ok(plan) if self.phase == Phase::Training && !self.is_rolling_back() => {
+                self.phase = Phase::Failed;
+                out.push(Effect::Redefine(Box::new(plan)));
+            }
+            // The worker is about to lose its connection anyway.
+            Ok(_) => {}
+            Err(error) => {
+                self.answer(worker, request, Err(Reject::InvalidCall { reason: error.to_string() }), out);
+            }
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! Python bindings for the collective calls of a group of workers.
+
+use numpy::{PyReadonlyArray1, PyReadwriteArray1};
+use parking_lot::Mutex;
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+use pyo3::types::PyBytes;
+use windlass_common::ids::WorkerId;
+use windlass_common::kernels::elementwise::{Element, Reduction};
+use windlass_worker::client::{BlockingGroup, ClientError, Compressor, Reduce, Tensors};
+
+use crate::exception;
+
+/// The codec state of one set of gradients.
+#[pyclass(frozen)]
+#[derive(Debug)]
+pub(crate) struct Residuals(pub(crate) Mutex<Compressor>);
+
+/// A group of workers. Its calls block without handling signals, so they belong on a background thread.
+#[pyclass(frozen)]
+#[derive(Debug)]
+pub(crate) struct Group(pub(crate) Mutex<BlockingGroup>);
+
+impl Group {
+    fn call<T: Send>(
+        &self,
+        py: Python<'_>,
+        call: impl FnOnce(&mut BlockingGroup) -> Result<T, ClientError> + Send,
+    ) -> PyResult<T> {
+        py.detach(|| call(&mut self.0.lock())).map_err(|error| exception(&error))
+    }
+}
+
+#[pymethods]
+impl Group {
+    /// Makes later calls fail if a member is missing for this many seconds.
+    fn set_timeout(&self, seconds: f64) {
+        self.0.lock().set_timeout(std::time::Duration::try_from_secs_f64(seconds).ok());
+    }
+
+    /// Reduces the members' bytes in place. The result goes to the receivers, by default all members.
+    fn combine(
+        &self,
+        py: Python<'_>,
+        mut data: PyReadwriteArray1<'_, u8>,
+        element: &str,
+        reduction: &str,
+        receivers: Option<Vec<u32>>,
+        tag: &str,
+    ) -> PyResult<()> {
+        let (element, reduction) = (parse_element(element)?, parse_reduction(reduction)?);
+        let tensors = Tensors::Combine { data: data.as_slice_mut()?, element, reduction };
+        self.call(py, |group| group.exchange(tensors, workers(receivers).as_deref(), tag))
+    }
+
+    /// Copies the `bytes` of each of `senders` members to the receivers. A receiver passes a buffer for each sender
+    /// other than itself.
+    #[expect(clippy::too_many_arguments, reason = "this is the Python signature")]
+    fn copy(
+        &self,
+        py: Python<'_>,
+        bytes: usize,
+        senders: usize,
+        input: Option<PyReadonlyArray1<'_, u8>>,
+        mut outputs: Vec<(u32, PyReadwriteArray1<'_, u8>)>,
+        receivers: Option<Vec<u32>>,
+        tag: &str,
+    ) -> PyResult<()> {
+        let input = input.as_ref().map_or(Ok(&[][..]), |input| input.as_slice())?;
+        let outputs = outputs.iter_mut().map(|(rank, out)| Ok((WorkerId(*rank), out.as_slice_mut()?)));
+        let tensors = Tensors::Copy { bytes, senders, input, outputs: outputs.collect::<PyResult<_>>()? };
+        self.call(py, |group| group.exchange(tensors, workers(receivers).as_deref(), tag))
+    }
+
+    /// Sends bytes of any length to the receivers. Returns what each member has sent to this one.
+    fn gather<'py>(
+        &self,
+        py: Python<'py>,
+        data: &[u8],
+        receivers: Option<Vec<u32>>,
+        tag: &str,
+    ) -> PyResult<Vec<Bound<'py, PyBytes>>> {
+        let gathered = self.call(py, |group| group.gather(data, workers(receivers).as_deref(), tag))?;
+        Ok(gathered.contributions.iter().map(|(_, bytes)| PyBytes::new(py, bytes)).collect())
+    }
+
+    /// Writes the mean of the members' concatenated gradients to `out`. The run's codecs apply.
+    fn average(
+        &self,
+        py: Python<'_>,
+        gradients: Vec<PyReadonlyArray1<'_, f32>>,
+        mut out: PyReadwriteArray1<'_, f32>,
+        residuals: &Residuals,
+        tag: &str,
+    ) -> PyResult<()> {
+        let pieces = gradients.iter().map(|piece| piece.as_slice()).collect::<Result<Vec<_>, _>>()?;
+        let input = Reduce { pieces: &pieces, weight: 1.0, note: &[], is_gradient: true, work: None };
+        let out = out.as_slice_mut()?;
+        self.call(py, |group| group.reduce(input, out, &mut residuals.0.lock(), tag).map(drop))
+    }
+}
+
+fn workers(ranks: Option<Vec<u32>>) -> Option<Vec<WorkerId>> {
+    ranks.map(|ranks| ranks.into_iter().map(WorkerId).collect())
+}
+
+fn parse_element(name: &str) -> PyResult<Element> {
+    Ok(match name {
+        "float16" => Element::F16,
+        "bfloat16" => Element::Bf16,
+        "float32" => Element::F32,
+        "float64" => Element::F64,
+        "uint8" => Element::U8,
+        "int8" => Element::I8,
+        "int16" => Element::I16,
+        "int32" => Element::I32,
+        "int64" => Element::I64,
+        _ => return Err(PyValueError::new_err(format!("unknown element type {name}"))),
+    })
+}
+
+fn parse_reduction(name: &str) -> PyResult<Reduction> {
+    Ok(match name {
+        "SUM" => Reduction::Sum,
+        "AVG" => Reduction::Mean,
+        "PRODUCT" => Reduction::Product,
+        "MIN" => Reduction::Min,
+        "MAX" => Reduction::Max,
+        "BAND" => Reduction::And,
+        "BOR" => Reduction::Or,
+        "BXOR" => Reduction::Xor,
+        _ => return Err(PyValueError::new_err(format!("unknown reduction {name}"))),
+    })
+}

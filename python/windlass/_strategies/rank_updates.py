@@ -1,0 +1,53 @@
+"""The strategy "updates" for a rank of a process group, which continues from its own checkpoints."""
+
+from collections.abc import Callable
+
+import numpy as np
+
+from .._connection import Connection
+from .._replica import Replica
+from .updates import Updates
+
+
+class RankUpdates(Updates):
+    """Saves nothing for restarts, and leaves the script's random numbers alone."""
+
+    def __init__(self, connection: Connection, replica: Replica, barrier: Callable[[str], None]) -> None:
+        super().__init__(connection, replica, 0)
+        self._barrier = barrier
+        self._is_finishing = False
+
+    def start(self) -> None:
+        if self.launcher.rank == 0:
+            self._assign()
+        self._barrier("waiting for the initial parameters")
+        self._record_step(self.client.pull(self.values))
+        self.load_pulled()
+
+    def _prepare(self) -> None:
+        """The training begins after the script's first backward pass, so its setup is complete."""
+
+    def _check_epoch_length(self) -> None:
+        """The adapter finds the end of each epoch."""
+
+    def _before_push(self) -> None:
+        # A push would wait forever for a rank that is in one of the script's collectives. A barrier fails.
+        if self.launcher.is_lockstep and not self._is_finishing:
+            self._barrier(f"synchronizing its parameters after step {self.progress.steps}")
+
+    def abandon(self) -> None:
+        """Ends the training without pushing its last steps, because the script has wrapped another model."""
+        self._wait_for_background_push()
+
+    def _finish(self) -> None:
+        self._is_finishing = True
+        edits = None if self.has_loaded_weights else self._final_edits()
+        self._push_remainder()
+        self.client.finish_training(0)
+        # Only the model file can have the result, since the script has ended.
+        if self.launcher.rank == 0 and not self.has_loaded_weights:
+            result = self.variables.empty()
+            self.client.fetch(result)
+            result = result if edits is None else np.where(np.isnan(edits), result, edits)
+            self.replica.write(self.variables.views(result))
+        self.check_finite()

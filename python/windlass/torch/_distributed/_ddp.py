@@ -1,0 +1,113 @@
+"""Observes the models that a script wraps in `DistributedDataParallel`."""
+
+import dataclasses
+import functools
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import nn
+from torch._C._distributed_c10d import GradBucket
+from torch.nn.parallel import DistributedDataParallel
+
+from ..._errors import refused
+from ..._replica import Kind, Named
+from ..._variables import FROZEN_MAX
+from .._replica import TorchReplica, to_numpy
+
+# A communication hook of DDP. Its first argument is the model whose gradients are in the bucket.
+Hook = Callable[["Wrapped", GradBucket], torch.futures.Future[torch.Tensor]]
+
+_PADDING = "windlass.padding"
+
+
+@dataclasses.dataclass(eq=False)
+class Wrapped:
+    """A module that has been wrapped. It outlives its wrapper, so that it can be saved at the exit."""
+
+    module: nn.Module
+    wrapper: weakref.ref[DistributedDataParallel]
+    # The ids of the parameters whose gradients DDP would average.
+    trained: set[int]
+    shares_buffers: bool
+    # Whether every rank has the same, complete module.
+    is_replicated: bool
+
+    @classmethod
+    def of(cls, wrapper: DistributedDataParallel, ranks: int) -> "Wrapped":
+        """Describes a wrapper that has just been constructed."""
+        parameters = list(wrapper.module.parameters())
+        is_whole = not wrapper.parameters_to_ignore and not any(map(is_sharded, parameters))
+        return cls(
+            wrapper.module,
+            weakref.ref(wrapper),
+            trained={id(parameter) for parameter in parameters if parameter.requires_grad},
+            shares_buffers=wrapper.broadcast_buffers,
+            is_replicated=is_whole and wrapper.process_group.size() == ranks,
+        )
+
+
+def is_sharded(parameter: torch.Tensor) -> bool:
+    """Whether each rank has only a part of this parameter, as under FSDP."""
+    return type(parameter).__name__ in ("DTensor", "FlatParameter")
+
+
+def observe(ranks: int, on_wrap: Callable[[Wrapped], None], hook: Hook | None, hook_reason: str) -> None:
+    """Reports every new wrapper, and gives it this hook. `hook_reason` names the flag that requires one."""
+    initialize, register = DistributedDataParallel.__init__, DistributedDataParallel.register_comm_hook
+
+    @functools.wraps(initialize)
+    def observed_init(wrapper: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
+        initialize(wrapper, *args, **kwargs)
+        wrapped = Wrapped.of(wrapper, ranks)
+        on_wrap(wrapped)
+        if hook is not None:
+            # DDP checks the names and annotations of a hook's parameters.
+            register(wrapper, wrapped, lambda state, bucket: hook(state, bucket))
+
+    def reject_hook(*_: Any, **__: Any) -> None:
+        raise refused(
+            f"the script registers a DDP communication hook, which cannot be used with {hook_reason}",
+            hint="remove the hook, or use `--mode sync` without codecs",
+        )
+
+    DistributedDataParallel.__init__ = observed_init  # type: ignore[method-assign, assignment]
+    if hook is not None:
+        DistributedDataParallel.register_comm_hook = reject_hook  # type: ignore[method-assign]
+
+
+class DdpReplica(TorchReplica):
+    """The tensors that DDP would keep equal. Frozen parameters are equal already."""
+
+    def __init__(self, models: Sequence[Wrapped], parameters_min: int = 0) -> None:
+        self._trained: dict[str, torch.Tensor] = {}
+        modules = list({id(model.module): model.module for model in models}.values())
+        super().__init__(modules, [], "mean" if any(model.shares_buffers for model in models) else "own")
+        ids = set[int]().union(*(model.trained for model in models))
+        self._trained = {name: p for name, p in super().parameters().items() if id(p) in ids}
+        self.rounds_parameters |= any(p.element_size() < 4 for p in self._trained.values())
+        if sum(parameter.numel() for parameter in self._trained.values()) < parameters_min:
+            # The number of shards was fixed before the model was known, and each needs a part.
+            self._trained[_PADDING] = torch.zeros(parameters_min)
+
+    def parameters(self) -> dict[str, torch.Tensor]:
+        return self._trained
+
+    def kinds(self) -> dict[str, Kind]:
+        # A script may freeze parameters for a part of each step, as a GAN does.
+        return super().kinds() | dict.fromkeys(self._trained, Kind.PARAMETER)
+
+    def has_its_parameters(self) -> bool:
+        """Whether the trained parameters are still part of the modules."""
+        current = {id(parameter) for parameter in super().parameters().values()}
+        return all(id(p) in current for name, p in self._trained.items() if name != _PADDING)
+
+    def state_dict(self) -> Named:
+        """Omits the frozen parameters if there are many, as in the base model of LoRA."""
+        trained = {id(parameter) for parameter in self._trained.values()}
+        frozen = {id(p): p.numel() for p in super().parameters().values() if id(p) not in trained}
+        omitted = frozen if sum(frozen.values()) > FROZEN_MAX and self.has_its_parameters() else {}
+        named = self._named("state_dict", keep_vars=True)
+        tensors = {name: t for name, t in named if isinstance(t, torch.Tensor) and id(t) not in omitted}
+        return {name: to_numpy(t) for name, t in tensors.items() if not t.is_sparse}

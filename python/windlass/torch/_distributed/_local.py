@@ -1,0 +1,158 @@
+"""Trains a DDP script outside sync: its gradients stay local, and its ranks push their updates."""
+
+import sys
+
+import torch
+from torch import nn
+from torch._C._distributed_c10d import GradBucket
+from torch.optim import Optimizer
+
+from ... import _tree
+from ..._connection import Connection
+from ..._errors import note, refused, warn
+from ..._replica import Named
+from ..._strategies import RankUpdates
+from ..._variables import Variables
+from .. import _registry
+from . import _ddp
+from ._ddp import DdpReplica, Wrapped, is_sharded
+from ._link import Link
+from ._trainer import Trainer
+
+_USE_SYNC = "use `--mode sync` without `--sync-every`"
+# DDP makes this many collective calls when it rearranges its buckets.
+_SETUP_CALLS = 2
+
+
+class LocalTrainer(Trainer):
+    """A training begins where DDP would first have averaged gradients, which all ranks reach together."""
+
+    def __init__(self, link: Link) -> None:
+        super().__init__(link)
+        launcher = link.launcher
+        is_diloco = launcher.mode == "sync"
+        self._flag = "`--mode diloco` or `--sync-every`" if is_diloco else f"`--mode {launcher.mode}`"
+        self._models: list[Wrapped] = []
+        self._strategy: RankUpdates | None = None
+        # The models whose gradients DDP has handed over in this backward pass.
+        self._active: list[Wrapped] = []
+        self._calls_before = 0
+        # The digest of the weights before the script loaded others. It may load the old ones again.
+        self._before_load: str | None = None
+        _ddp.observe(link.size, self.on_wrap, self._keep_local, self._flag)
+
+    def _unsupported(self, what: str) -> Exception:
+        return refused(f"{what} cannot be used with {self._flag}", hint=_USE_SYNC)
+
+    def on_wrap(self, model: Wrapped) -> None:
+        wrapper = model.wrapper()
+        assert wrapper is not None
+        if not model.is_replicated:
+            raise self._unsupported("DistributedDataParallel over a part of the model or of the ranks")
+        if getattr(wrapper, "_use_python_reducer", False):
+            raise self._unsupported('optimize_ddp="python_reducer"')
+        wrapper.broadcast_buffers = False
+        super().on_wrap(model)
+
+    def _keep_local(self, model: Wrapped, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
+        if model not in self._active:
+            self._active.append(model)
+        future: torch.futures.Future[torch.Tensor] = torch.futures.Future()
+        future.set_result(bucket.buffer())
+        return future
+
+    def _after_backward(self) -> None:
+        active, self._active = self._active, []
+        if any((wrapper := model.wrapper()) is not None and wrapper._join_config.enable for model in active):
+            raise self._unsupported("DDP's join() for uneven inputs")
+        if any(model not in self._models for model in active):
+            is_new = any(model in self.latest and model not in self._models for model in active)
+            models = self.latest if is_new else self._models
+            self._begin([*models, *(model for model in active if model not in models)])
+        elif self._strategy is not None and active:
+            self._forget_undone_load()
+            self._strategy.before_step()
+
+    def _begin(self, models: list[Wrapped]) -> None:
+        link = self.link
+        if self._strategy is not None:
+            self._strategy.abandon()
+        replica = DdpReplica(models, link.client.parameters_min())
+        variables = Variables(replica, "updates", is_released_format=False)
+        declared = [(name, shape, name in variables.statistics) for name, shape in variables.declared]
+        link.define_model(declared, f"starting to train a model with {variables.layout.size} parameters")
+        connection = Connection(link.launcher, link.client, variables, "updates", None)
+        self._models, self._before_load = models, None
+        self._strategy = RankUpdates(connection, replica, link.barrier)
+        self._strategy.start()
+        self._calls_before = link.calls
+
+    def before_load(self, module: nn.Module) -> None:
+        strategy = self._strategy
+        if (
+            strategy is not None
+            and isinstance(strategy.replica, DdpReplica)
+            and strategy.replica.owns(module)
+        ):
+            self._before_load = self._before_load or self._digest()
+            strategy.weights_loaded()
+
+    def _digest(self) -> str:
+        assert self._strategy is not None
+        return _tree.digest(self._strategy.replica.read_all().values())
+
+    def _forget_undone_load(self) -> None:
+        """A script may swap in other weights to evaluate them, such as a moving average."""
+        before, self._before_load = self._before_load, None
+        if self._strategy is not None and before is not None and before == self._digest():
+            self._strategy.has_loaded_weights = False
+
+    def _check(self, optimizer: Optimizer) -> None:
+        if any(map(is_sharded, _registry.parameters_of(optimizer))):
+            raise self._unsupported("FSDP or tensor parallelism")
+        if type(optimizer).__name__ == "ZeroRedundancyOptimizer":
+            raise self._unsupported("ZeroRedundancyOptimizer")
+        if self._strategy is None:
+            is_pipeline = "torch.distributed.pipelining" in sys.modules and not self.latest
+            raise self._unsupported("pipeline parallelism") if is_pipeline else self._no_ddp()
+
+    def _no_ddp(self) -> Exception:
+        return refused(
+            f"{self._flag} requires a model that is trained through DistributedDataParallel",
+            hint=f"wrap the model and call the wrapper, or {_USE_SYNC}",
+        )
+
+    def _step(self, examples: int, loss: float | None) -> None:
+        assert self._strategy is not None
+        launcher = self.link.launcher
+        if launcher.is_federated and not launcher.takes_local_steps and not self.loaders.is_training_on_one:
+            raise refused(
+                f"{self._flag} pushes after each epoch, but the script uses no DataLoader",
+                hint="set the steps of a round with `--sync-every`",
+            )
+        self._strategy.after_step(examples, loss)
+
+    def _end_epoch(self) -> None:
+        if self._strategy is not None:
+            self._forget_undone_load()
+            self._strategy.end_round()
+
+    def finish(self) -> Named:
+        if (strategy := self._strategy) is None:
+            raise self._no_ddp()
+        self._forget_undone_load()
+        strategy.finish()
+        if self.link.rank > 0:
+            return {}
+        if (calls := self.link.calls - self._calls_before) > _SETUP_CALLS:
+            note(
+                f"besides its {strategy.progress.steps:,} steps, the script made {calls:,} collective calls, "
+                "in each of which the workers waited for each other"
+            )
+        if isinstance(strategy.replica, DdpReplica) and not strategy.replica.has_its_parameters():
+            warn(
+                "the script has replaced trained parameters, so model.safetensors lacks the other workers' "
+                "last steps in those",
+                hint="merge or convert the model in a separate script",
+            )
+        return strategy.replica.state_dict()

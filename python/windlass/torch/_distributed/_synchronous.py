@@ -1,0 +1,79 @@
+"""Follows a script in sync, where its own collectives combine the ranks' work."""
+
+import math
+import time
+
+import torch
+from torch._C._distributed_c10d import GradBucket
+from torch.optim import Optimizer
+
+from ..._connection import restarting
+from ..._errors import refused
+from ..._replica import Named
+from ..._windlass import Residuals
+from .. import _registry
+from . import _ddp
+from ._backend import ProcessGroup
+from ._ddp import DdpReplica, Wrapped
+from ._link import Link
+from ._trainer import Trainer
+from ._work import torch_future
+
+_CODECS = "`--push-codec` or `--pull-codec`"
+
+
+class SynchronousTrainer(Trainer):
+    """Reports the steps, and applies the run's codecs to the gradients of DDP."""
+
+    def __init__(self, link: Link) -> None:
+        super().__init__(link)
+        self._client, self._is_compressed = (
+            restarting(link.client, link.launcher),
+            link.launcher.is_compressed,
+        )
+        self._trained: list[Wrapped] = []
+        # For each bucket, by the id of its first parameter: all its parameters, and its codec state.
+        self._residuals: dict[int, tuple[list[int], Residuals]] = {}
+        self._has_compressed = False
+        _ddp.observe(link.size, self.on_wrap, self._average if self._is_compressed else None, _CODECS)
+
+    def on_wrap(self, model: Wrapped) -> None:
+        super().on_wrap(model)
+        self._residuals.clear()
+
+    def _average(self, model: Wrapped, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
+        wrapper, parameters = model.wrapper(), bucket.parameters()
+        assert wrapper is not None and isinstance(wrapper.process_group, ProcessGroup)
+        ids = [id(parameter) for parameter in parameters]
+        # DDP rearranges its buckets after the first step.
+        if ids[0] not in self._residuals or self._residuals[ids[0]][0] != ids:
+            self._residuals[ids[0]] = ids, self._client.new_residuals()
+        sizes = [parameter.numel() * (1 + parameter.is_complex()) for parameter in parameters]
+        task = wrapper.process_group.average_gradients(bucket.buffer(), sizes, self._residuals[ids[0]][1])
+        self._has_compressed, self.link.waits.last_future = True, time.monotonic()
+        return torch_future(task, bucket.buffer())
+
+    def _check(self, optimizer: Optimizer) -> None:
+        if self._trained is not self.latest:
+            own = {id(parameter) for parameter in _registry.parameters_of(optimizer)}
+            if any(own & model.trained for model in self.latest):
+                self._trained = self.latest
+        if self._is_compressed and not self.latest:
+            raise _codecs_unused()
+
+    def _step(self, examples: int, loss: float | None) -> None:
+        self._client.report_step(examples, math.nan if loss is None else loss, self.link.rank == 0)
+
+    def finish(self) -> Named:
+        if self._is_compressed and not self._has_compressed:
+            raise _codecs_unused()
+        self._client.finish_training(0)
+        has_model = self._trained and all(model.is_replicated for model in self._trained)
+        return DdpReplica(self._trained).state_dict() if has_model and self.link.rank == 0 else {}
+
+
+def _codecs_unused() -> Exception:
+    return refused(
+        f"{_CODECS} applies only to the gradients of DistributedDataParallel, and the script has none",
+        hint="remove the flag; the collectives of FSDP and of pipelines are always exact",
+    )

@@ -1,0 +1,70 @@
+"""Starts scripts that open a process group, under Windlass or under torchrun."""
+
+import os
+import sys
+import textwrap
+
+# Set this to another interpreter to test another version of PyTorch. It must be able to import Windlass.
+PYTHON = os.environ.get("WINDLASS_TEST_PYTHON", sys.executable)
+ENVIRONMENT = {
+    "GLOO_SOCKET_IFNAME": "lo" if sys.platform == "linux" else "lo0",
+    "HF_HUB_OFFLINE": "1",
+    "HF_HUB_DISABLE_TELEMETRY": "1",
+}
+PRELUDE = """
+import datetime, json, os, signal, time
+import torch, torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel as DDP
+rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+
+def wait_for(path):
+    while not os.path.exists(path):
+        time.sleep(0.02)
+
+def touch(path):
+    open(path, "w").close()
+
+def record(**values):
+    with open(f"record-{rank}.json", "w") as file:
+        json.dump(values, file)
+"""
+
+
+def write(workspace, source):
+    """Writes a script that starts with `PRELUDE`, and returns its name."""
+    return workspace.write(PRELUDE + textwrap.dedent(source))[1]
+
+
+def start(workspace, flags, *script, env=None):
+    """Starts a script under `python -m windlass`, with `run` as the run directory."""
+    command = [
+        "windlass",
+        "train",
+        "--run-dir",
+        "run",
+        *flags.split(),
+        "--",
+        PYTHON,
+        "-m",
+        "windlass",
+        *script,
+    ]
+    return workspace.start(*command, env=ENVIRONMENT | (env or {}))
+
+
+def train(workspace, source, flags="--workers 2", code=0):
+    """Runs `PRELUDE` and this source to the end."""
+    return start(workspace, flags, write(workspace, source)).finish(code)
+
+
+def torchrun(workspace, ranks, *script):
+    """Runs a script under torchrun, whose store listens on a free port."""
+    options = ["--nproc-per-node", ranks, "--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0"]
+    command = [PYTHON, "-m", "torch.distributed.run", *options, "--local-addr", "127.0.0.1", *script]
+    return workspace.run(*command, env=ENVIRONMENT)
+
+
+def records(workspace, ranks=2):
+    """What each rank has passed to `record`."""
+    return [workspace.json(f"record-{rank}.json") for rank in range(ranks)]

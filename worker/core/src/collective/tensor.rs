@@ -1,0 +1,118 @@
+//! Reads the chunks of a call from the caller's tensors, and writes the results into them.
+
+use std::ops::Range;
+
+use windlass_common::ids::WorkerId;
+use windlass_common::kernels::elementwise::{Element, Reduction};
+use windlass_common::wire::{ChunkResult, Operation};
+
+use super::Chunking;
+
+/// One member's buffers for a call whose length all members know.
+#[derive(Debug)]
+pub enum Tensors<'a> {
+    /// The members' `data` are reduced. A receiver's is overwritten with the result.
+    Combine {
+        /// This member's elements.
+        data: &'a mut [u8],
+        /// Their type.
+        element: Element,
+        /// How they are combined.
+        reduction: Reduction,
+    },
+    /// Each sender's bytes go to every receiver except itself.
+    Copy {
+        /// The bytes of each sender.
+        bytes: usize,
+        /// The number of senders.
+        senders: usize,
+        /// This member's bytes; empty if it is no sender.
+        input: &'a [u8],
+        /// A buffer for each other sender; none if this member is no receiver.
+        outputs: Vec<(WorkerId, &'a mut [u8])>,
+    },
+}
+
+impl Tensors<'_> {
+    /// Checks the buffers' lengths.
+    ///
+    /// # Errors
+    /// If they do not fit the call.
+    pub fn check(&self) -> Result<(), String> {
+        let fits = match self {
+            Self::Combine { data, element, .. } => data.len() % element.bytes() == 0,
+            Self::Copy { bytes, input, outputs, .. } => {
+                [0, *bytes].contains(&input.len()) && outputs.iter().all(|(_, out)| out.len() == *bytes)
+            }
+        };
+        if fits { Ok(()) } else { Err("a buffer has the wrong length for this call".into()) }
+    }
+
+    pub(super) fn operation(&self, receivers: Option<Vec<WorkerId>>) -> Operation {
+        let bytes = self.bytes() as u64;
+        match *self {
+            Self::Combine { element, reduction, .. } => {
+                Operation::Combine { bytes, element, reduction, receivers }
+            }
+            Self::Copy { senders, .. } => Operation::Copy { bytes, senders: senders as u32, receivers },
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Combine { data, .. } => data.len(),
+            Self::Copy { bytes, .. } => *bytes,
+        }
+    }
+
+    fn chunk_bytes(&self, chunking: Chunking) -> usize {
+        match self {
+            Self::Combine { element, .. } => chunking.bytes.next_multiple_of(element.bytes()),
+            Self::Copy { senders, .. } => chunking.later_bytes(*senders),
+        }
+    }
+
+    pub(super) fn chunks(&self, chunking: Chunking) -> usize {
+        self.bytes().div_ceil(self.chunk_bytes(chunking)).max(1)
+    }
+
+    fn range(&self, index: u32, chunking: Chunking) -> Range<usize> {
+        let end = |index: usize| self.bytes().min(index * self.chunk_bytes(chunking));
+        end(index as usize)..end(index as usize + 1)
+    }
+
+    /// What this member sends in a chunk. A chunk is never sent after its result has overwritten it.
+    pub(super) fn input(&self, index: u32, chunking: Chunking) -> &[u8] {
+        match self {
+            Self::Combine { data, .. } => &data[self.range(index, chunking)],
+            Self::Copy { input: [], .. } => &[],
+            Self::Copy { input, .. } => &input[self.range(index, chunking)],
+        }
+    }
+
+    /// Writes the result of a chunk. The payload has the length that the result announces.
+    pub(super) fn accept(
+        &mut self,
+        result: &ChunkResult,
+        payload: &[u8],
+        chunking: Chunking,
+    ) -> Result<(), String> {
+        let range = self.range(result.index, chunking);
+        let wrong = || format!("the result of chunk {} does not fit the call", result.index);
+        match self {
+            Self::Combine { .. } if payload.is_empty() => {}
+            Self::Combine { data, .. } if payload.len() == range.len() => {
+                data[range].copy_from_slice(payload)
+            }
+            Self::Copy { outputs, .. } if payload.len() == outputs.len() * range.len() => {
+                let senders = result.opaque.iter().filter(|(_, opaque)| opaque.bytes > 0);
+                for ((sender, _), part) in senders.zip(payload.chunks_exact(range.len().max(1))) {
+                    let (_, out) = outputs.iter_mut().find(|(of, _)| of == sender).ok_or_else(wrong)?;
+                    out[range.clone()].copy_from_slice(part);
+                }
+            }
+            Self::Combine { .. } | Self::Copy { .. } => return Err(wrong()),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,46 @@
+//! The requests of a worker that is a rank of a `torch.distributed` job.
+
+use windlass_common::wire::{Body, CallWork, ModelVariable, Question, RankNotice};
+
+use super::Client;
+use super::control_stream::COORDINATOR;
+use super::error::ClientError;
+
+impl Client {
+    /// Reports an optimizer step of an averaging run, without waiting for the servers.
+    ///
+    /// # Errors
+    /// If the run has ended or rolled back.
+    pub async fn report_step(&mut self, work: CallWork) -> Result<(), ClientError> {
+        self.world.step = self.world.step.next();
+        self.session.at(self.world.step);
+        self.timeline.stepped(self.world.step);
+        self.notify(RankNotice::Stepped(work)).await
+    }
+
+    /// Announces that this worker makes no further call in any [`Group`](super::Group), so that those of other workers
+    /// fail instead of waiting for it. It may still push.
+    ///
+    /// # Errors
+    /// If the run has ended or rolled back.
+    pub async fn leave_groups(&mut self) -> Result<(), ClientError> {
+        self.notify(RankNotice::Exiting).await
+    }
+
+    /// Starts the run again with these variables, all zero. Every client then ends as after a rollback, and its worker
+    /// has to join again.
+    ///
+    /// # Errors
+    /// If the servers cannot hold such a model, or the run has ended.
+    pub async fn define_model(&mut self, variables: Vec<ModelVariable>) -> Result<(), ClientError> {
+        match self.session.ask(Question::DefineModel(variables)).await.map_err(|e| self.watch.explain(e)) {
+            Err(ClientError::RolledBack) => Ok(()),
+            Err(error) => Err(error),
+            Ok(_) => Err(ClientError::protocol(COORDINATOR, "it did not replace the model")),
+        }
+    }
+
+    async fn notify(&mut self, notice: RankNotice) -> Result<(), ClientError> {
+        self.session.say(Body::Rank(notice)).await.map_err(|error| self.watch.explain(error))
+    }
+}
