@@ -64,12 +64,14 @@ pub(crate) struct Joined {
     ended: Instant,
     /// The time spent waiting for pushes. All other time counts as computation.
     pub(crate) waited: Duration,
+    /// The part of that time that was spent on the calls of process groups, which the client does not measure.
+    waited_for_groups: Duration,
 }
 
 impl Joined {
     pub(crate) fn new(client: BlockingClient) -> Self {
         let (began, ended, waited) = (None, Instant::now(), Duration::ZERO);
-        Self { overlapped: None, client, steps: 0, work: 0, began, ended, waited }
+        Self { overlapped: None, client, steps: 0, work: 0, began, ended, waited, waited_for_groups: waited }
     }
 
     /// Runs a request that is no push. Its time counts as waiting, and not as part of an emulated step.
@@ -108,12 +110,17 @@ impl Joined {
         let waited = pace.take_group_waits();
         self.ended = Instant::now();
         match self.began {
-            Some(_) => self.waited += waited,
+            Some(_) => self.add_group_waits(waited),
             None => self.began = Some(self.ended),
         }
         self.steps += 1;
         self.work += u64::from(work.examples);
         self.client.report_step(work)
+    }
+
+    fn add_group_waits(&mut self, waited: Duration) {
+        self.waited += waited;
+        self.waited_for_groups += waited;
     }
 
     /// Starts a further training. The time since the end of the last one does not count.
@@ -134,7 +141,7 @@ impl Joined {
         if let pace @ Pace { push_ends_step: true, .. } = &mut *pace.lock() {
             pace.end();
         }
-        self.waited += pace.lock().take_group_waits();
+        self.add_group_waits(pace.lock().take_group_waits());
         let before = Instant::now();
         let pushed = call(&mut self.client)?;
         self.ended = Instant::now();
@@ -155,6 +162,8 @@ impl Joined {
             work: self.work,
             compute_us: micros(active.saturating_sub(self.waited)),
             active_us: micros(active),
+            exchange_us: micros(self.waited_for_groups),
+            held_us: micros(self.waited_for_groups),
             ..WorkerReport::default()
         }
     }

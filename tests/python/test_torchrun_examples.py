@@ -54,7 +54,8 @@ def test_the_weights_are_those_of_torchrun(workspace, name):
     print(name, "differs by", max((found[key] - expected[key]).abs().max().item() for key in expected))
     torch.testing.assert_close(found, expected, atol=1e-5, rtol=0)
     assert final_accuracy(done) > MIN_ACCURACY
-    assert workspace.summary()["steps"] > 0
+    summary = workspace.summary()
+    assert summary["steps"] > 0 and summary["time_shares"]["wait"] > 0
     if name == "ddp":
         torch.testing.assert_close({k: torch.tensor(v) for k, v in workspace.model().items()}, dict(found))
 

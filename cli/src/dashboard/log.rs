@@ -211,6 +211,7 @@ fn mark(event: &Event) -> Option<(&'static str, String)> {
         }
         Event::Interrupted { reason } | Event::RolledBack { reason } => ("failure", reason.clone()),
         Event::Ended { reason } if reason != COMPLETED => ("failure", format!("the run stopped: {reason}")),
+        Event::Restored { checkpoint: None, .. } => ("recovery", "started from the beginning".into()),
         Event::Restored { .. } => ("recovery", "resumed from a checkpoint".into()),
         Event::WentOn { .. } => ("recovery", "failed over to the standbys".into()),
         _ => return None,

@@ -196,7 +196,7 @@ class Pushing(Strategy):
 
     def _load(self, flat: Flat) -> None:
         pulled = self.variables.views(flat, without=self._frozen)
-        for name in self.variables.statistics:
+        for name in pulled.keys() & self.variables.statistics:
             # The sum of several workers' stale changes can overshoot.
             if name.endswith(_VARIANCES) and (pulled[name] < 0).any():
                 pulled[name] = np.where(pulled[name] < 0, self.replica.read([name])[name], pulled[name])

@@ -22,7 +22,12 @@ class RankUpdates(Updates):
             self._assign()
         self._barrier("waiting for the initial parameters")
         self._record_step(self.client.pull(self.values))
+        # The first forward pass has run, so each rank's statistics are already part of its first update.
+        statistics = {
+            name: array.copy() for name, array in self.replica.read(self.variables.statistics).items()
+        }
         self.load_pulled()
+        self.replica.write(statistics)
 
     def _prepare(self) -> None:
         """The training begins after the script's first backward pass, so its setup is complete."""
