@@ -115,7 +115,7 @@ def all_gather_into_tensor(case):
 
 
 def send_and_recv(case):
-    """Passes two messages around a ring, and receives them in the other order."""
+    """Passes two messages around a ring, receives them in the other order, and forwards one."""
     if len(case.ranks) == 1:
         return []
     own, group = case.ranks.index(dist.get_rank()), case.options["group"]
@@ -124,9 +124,13 @@ def send_and_recv(case):
     sends = [dist.isend(sent[tag], following, group, tag) for tag in (0, 1)]
     for tag in 1, 0:
         dist.recv(received[tag], preceding, group, tag)
-    for work in sends:
+    batch = [
+        dist.P2POp(dist.isend, received[0], following, group),
+        dist.P2POp(dist.irecv, forwarded := case.tensor(), preceding, group),
+    ]
+    for work in sends + dist.batch_isend_irecv(batch):
         work.wait()
-    return received
+    return [*received, forwarded]
 
 
 def objects(case):

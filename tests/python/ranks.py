@@ -29,6 +29,17 @@ def record(**values):
     with open(f"record-{rank}.json", "w") as file:
         json.dump(values, file)
 """
+# Gloo's threads sometimes abort the process while the interpreter shuts down.
+_RUN_WITHOUT_SHUTDOWN = """
+import runpy, sys
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name="__main__")
+sys.stdout.flush()
+touch(f"ended-{os.getppid()}-{rank}")
+for other in range(size):
+    wait_for(f"ended-{os.getppid()}-{other}")
+os._exit(0)
+"""
 
 
 def write(workspace, source):
@@ -60,9 +71,13 @@ def train(workspace, source, flags="--workers 2", code=0):
 
 def torchrun(workspace, ranks, *script):
     """Runs a script under torchrun, whose store listens on a free port."""
-    options = ["--nproc-per-node", ranks, "--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0"]
-    command = [PYTHON, "-m", "torch.distributed.run", *options, "--local-addr", "127.0.0.1", *script]
-    return workspace.run(*command, env=ENVIRONMENT)
+    options = (
+        f"--nproc-per-node {ranks} --rdzv-backend c10d --rdzv-endpoint 127.0.0.1:0 --local-addr 127.0.0.1"
+    )
+    runner = workspace.write(PRELUDE + _RUN_WITHOUT_SHUTDOWN, "runner.py")[1]
+    return workspace.run(
+        PYTHON, "-m", "torch.distributed.run", *options.split(), runner, *script, env=ENVIRONMENT
+    )
 
 
 def records(workspace, ranks=2):

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, NoReturn
 
+import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Store
 from torch.distributed import distributed_c10d
@@ -15,6 +16,8 @@ from ..._launcher import is_alone, world_size
 from . import _job
 from ._backend import NAME, ProcessGroup
 
+# Older versions free a Python `Work` while C++ still waits for it, so that DDP hangs.
+_OLDEST_TORCH = "2.7"
 # PyTorch's default for gloo.
 _TIMEOUT = timedelta(minutes=30)
 
@@ -36,6 +39,11 @@ def _wrap_init(init: Callable[..., None]) -> Callable[..., None]:
         given = inspect.signature(init).bind(*args, **kwargs).arguments
         if dist.is_initialized() or not _applies(given):
             return init(*args, **kwargs)
+        if torch.__version__ < _OLDEST_TORCH:
+            raise refused(
+                f'the backend "{NAME}" requires PyTorch {_OLDEST_TORCH} or later, not {torch.__version__}',
+                hint="upgrade PyTorch, or start the script with torchrun",
+            )
         if before_substituting is not None:
             before_substituting()
         timeout = given.get("timeout") or _TIMEOUT

@@ -31,6 +31,18 @@ def _unsupported(name: str) -> Callable[..., NoReturn]:
     return method
 
 
+class _Features:
+    """Answers what PyTorch asks of a group's backend before it uses an optional feature."""
+
+    supports_coalescing = supports_splitting = _supports_time_estimate = False
+
+    def name(self) -> str:
+        return NAME
+
+    def supports_tensor_alloc(self, _: torch.device) -> bool:
+        return False
+
+
 class ProcessGroup(dist.ProcessGroup):
     """Every call returns at once, and runs on the group's thread. Options are read before it returns."""
 
@@ -44,6 +56,9 @@ class ProcessGroup(dist.ProcessGroup):
 
     def getBackendName(self) -> str:  # noqa: N802, PyTorch's name
         return NAME
+
+    def _get_backend(self, device: torch.device) -> Any:
+        return _Features()
 
     @property
     def group_name(self) -> Any:
