@@ -119,12 +119,17 @@ def on(host: str, *command: str) -> list[str]:
     return ["nsenter", f"--net=/run/hosts/{host}.net", f"--uts=/run/hosts/{host}.name", *command]
 
 
-def main(mbit: str, steps: str = "300", only: str = "") -> None:
-    """Slows the links down, and trains in both ways."""
+def limit_links(mbit: str) -> None:
+    """Limits both directions of each node's link to this rate."""
     limit = ["root", "tbf", "rate", f"{mbit}mbit", "burst", "64k", "latency", "200ms"]
     for host in HOSTS:
         subprocess.run(on(host, "tc", "qdisc", "replace", "dev", "eth0", *limit), check=True)
         subprocess.run(["tc", "qdisc", "replace", "dev", host, *limit], check=True)
+
+
+def main(mbit: str, steps: str = "300", only: str = "") -> None:
+    """Slows the links down, and trains in both ways."""
+    limit_links(mbit)
     script = [sys.executable, os.path.abspath(__file__), "work"]
     address = {"MASTER_ADDR": "10.78.0.11", "MASTER_PORT": "29500", "GLOO_SOCKET_IFNAME": "eth0"}
     join = [
