@@ -233,6 +233,11 @@ impl Client {
         u64::from(self.plan.cluster.shards()) * windlass_common::placement::BLOCK
     }
 
+    /// The most calls that groups may have in progress. Half of the streams remain for pushes and for closing.
+    fn concurrent_calls_max(&self) -> u32 {
+        wire::STREAMS_MAX / 2 / self.plan.cluster.shards_per_server
+    }
+
     /// Reports an optimizer step of a rank that averages its gradients in a group. Only one rank's steps count.
     fn report_step(&self, py: Python<'_>, examples: u32, loss: f32, counts: bool) -> PyResult<()> {
         self.call(py, |joined| joined.report_step(&self.pace, CallWork { examples, loss, is_step: counts }))

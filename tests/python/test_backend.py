@@ -18,7 +18,7 @@ CASES = Path(__file__).with_name("collective_cases.py")
     [
         (2, "--servers 1", 1),
         (3, "--servers 2", 1),
-        pytest.param(2, "--servers 2 --shards 3", 10, marks=pytest.mark.slow),
+        pytest.param(2, "--servers 2 --shards-per-server 3", 10, marks=pytest.mark.slow),
         pytest.param(3, "--servers 1", 10, marks=pytest.mark.slow),
     ],
 )
@@ -228,3 +228,14 @@ def test_groups_can_be_destroyed_and_created_again(workspace):
     """
     ranks.train(workspace, source)
     assert ranks.records(workspace) == [{"totals": [2] * 200}] * 2
+
+
+@pytest.mark.slow
+def test_too_many_calls_at_once_are_rejected(workspace):
+    source = """
+    dist.init_process_group()
+    groups = [dist.new_group() for _ in range(600)][:: 1 - 2 * rank]
+    for work in [dist.barrier(group, async_op=True) for group in groups][::-1]:
+        work.wait()
+    """
+    assert "more than 256 calls in progress" in ranks.train(workspace, source, code=5).stderr

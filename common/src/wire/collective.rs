@@ -23,6 +23,8 @@ pub const TAG_BYTES_MAX: usize = 1024;
 /// Most chunks of one worker and group that a shard holds or has answered without an acknowledgment. This bounds
 /// a shard's memory, whatever the length of a call.
 pub const WINDOW_MAX: usize = 8;
+/// Most streams from one worker to one server. Each shard needs one for pushes, and one for each call in progress.
+pub const STREAMS_MAX: u32 = 512;
 /// Positive weights lie in this range, so that their sum is a normal f32.
 pub const WEIGHT_RANGE: std::ops::RangeInclusive<f64> = 1e-30..=1e30;
 

@@ -2,13 +2,12 @@
 
 use parking_lot::Mutex;
 use windlass_common::plan::Plan;
+use windlass_common::wire::STREAMS_MAX;
 use windlass_transport::{Connection, Endpoint, Limits};
 
 const MIB: u64 = 1 << 20;
 /// Bytes that a peer may send before the server has read them.
 const RECEIVE_WINDOW: u32 = 8 << 20;
-/// Streams of one worker: for each shard of the server one for pushes, and one for each of its groups.
-const STREAMS_MAX: u32 = 512;
 /// Workers in a plan up to which each peer on this machine gets a socket of its own.
 const LANED: usize = 8;
 /// Peers that may have a socket of their own. Other servers and observers connect too, so there are more than

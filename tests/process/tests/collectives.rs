@@ -10,6 +10,7 @@ use std::{fs, thread};
 
 use tempfile::TempDir;
 use windlass_common::ids::{GroupId, ServerId, WorkerId};
+use windlass_common::kernels::elementwise::{Element, Reduction};
 use windlass_common::layout::{Initial, Variable};
 use windlass_common::plan::{
     Checkpoints, Clients, Cluster, Data, Every, FORMAT, LinkRate, Membership, Mode, Model, OWN_MODEL, Plan,
@@ -21,7 +22,9 @@ use windlass_process_tests::{Running, reserve_address, start};
 use windlass_ps::{Progress, begin_with};
 use windlass_tests::cluster::constant;
 use windlass_transport::{Role, RunAuthority};
-use windlass_worker::client::{BlockingClient, ClientError, Departure, JoinOptions, Next, Patience, Reduce};
+use windlass_worker::client::{
+    BlockingClient, ClientError, Departure, JoinOptions, Next, Patience, Reduce, Tensors,
+};
 use windlass_worker::observer::{Observer, Seen, StatusStream};
 
 const PARAMETERS: usize = 5000;
@@ -292,8 +295,20 @@ fn a_call_continues_over_a_new_connection() {
             // That is longer than a silent connection lasts.
             run.relay.as_ref().unwrap().cut(Duration::from_secs(12));
         }
+        let members = vec![WorkerId(0), WorkerId(1)];
+        let mut group =
+            client.group(Group { id: GroupId(1), members, on_finished: OnFinished::Fail }).unwrap();
         let (own, mut out) = (vec![rank as f32; 400_000], vec![0.0; 400_000]);
-        client.reduce(exact(&[&own], 1.0), &mut out, "averaging").unwrap();
+        let mut sum = bytes(rank, 3_000_000);
+        thread::scope(|scope| {
+            // This call works in place, so sending a chunk again after its result would count the other worker twice.
+            let tensors =
+                Tensors::Combine { data: &mut sum, element: Element::U8, reduction: Reduction::Sum };
+            scope.spawn(move || group.exchange(tensors, None, "adding").unwrap());
+            client.reduce(exact(&[&own], 1.0), &mut out, "averaging").unwrap();
+        });
+        let addends = bytes(0, sum.len()).into_iter().zip(bytes(1, sum.len()));
+        assert!(addends.map(|(a, b)| a.wrapping_add(b)).eq(sum));
         assert!(out.iter().all(|&mean| mean == 0.5));
         assert_eq!(client.result(&mut [0.0; PARAMETERS]).unwrap(), Next::Finished);
         client.leave(WorkerReport { finished: true, ..WorkerReport::default() }).unwrap();

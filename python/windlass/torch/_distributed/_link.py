@@ -5,12 +5,13 @@ import hashlib
 import re
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
 import torch.distributed as dist
 
+from ..._errors import with_hint
 from ..._launcher import Launcher
 from ..._windlass import Client, Group, Refused, RolledBack, RunEnded
 from ._work import Lane, Waits
@@ -37,6 +38,7 @@ class Link:
         self.is_reconnecting = False
         self._channels: dict[tuple[str, tuple[int, ...]], Channel] = {}
         self._lock = threading.Lock()
+        self._free_streams = threading.Semaphore(client.concurrent_calls_max())
         self.world = self.channel(WORLD, range(self.size))
         self._meet(is_fresh=True)
 
@@ -47,6 +49,17 @@ class Link:
             if key not in self._channels:
                 self._channels[key] = Channel(self, *key)
             return self._channels[key]
+
+    @contextlib.contextmanager
+    def reserve_streams(self) -> Iterator[None]:
+        """Raises if a connection is full. Waiting could deadlock with a rank that has started other calls."""
+        if not self._free_streams.acquire(blocking=False):
+            problem = f"rank {self.rank} has more than {self.client.concurrent_calls_max()} calls in progress"
+            raise dist.DistBackendError(with_hint(problem, hint="wait for some calls before you start more"))
+        try:
+            yield
+        finally:
+            self._free_streams.release()
 
     def barrier(self, activity: str) -> None:
         """Waits until all ranks do the same, in order with the calls of the default process group."""
@@ -134,7 +147,8 @@ class Channel:
             if self._group is None or self._group[0] is not link.client:
                 self._group = link.client, link.client.group(self._id, self._ranks)
             self._group[1].set_timeout(timeout)
-            return call(self._group[1])
+            with link.reserve_streams():
+                return call(self._group[1])
         except RolledBack:
             if not link.is_reconnecting:
                 link.launcher.restart()
