@@ -70,3 +70,13 @@ def test_accelerate_matches_torchrun(workspace):
     (workspace.path / "record-0.json").unlink()
     ranks.start(workspace, "--workers 2", script).finish()
     assert ranks.records(workspace) == expected
+
+
+def test_a_device_mesh_opens_the_process_group(workspace):
+    source = """
+    mesh = dist.init_device_mesh("cpu", (size,))
+    dist.all_reduce(total := torch.ones(1), group=mesh.get_group())
+    record(backend=dist.get_backend(), total=total.item())
+    """
+    ranks.train(workspace, source)
+    assert ranks.records(workspace) == [{"backend": "windlass", "total": 2}] * 2

@@ -2,8 +2,10 @@
 
 import functools
 import inspect
+import sys
 from collections.abc import Callable
 from datetime import timedelta
+from types import ModuleType
 from typing import Any, NoReturn
 
 import torch
@@ -28,7 +30,11 @@ before_substituting: Callable[[], None] | None = None
 def install() -> None:
     """Registers the backend."""
     dist.Backend.register_backend(NAME, _create, extended_api=True, devices=["cpu", "cuda"])
-    dist.init_process_group = distributed_c10d.init_process_group = _wrap_init(dist.init_process_group)
+    original, replacement = dist.init_process_group, _wrap_init(dist.init_process_group)
+    # Some modules have imported the function by name, such as that of device meshes.
+    for module in list(sys.modules.values()):
+        if isinstance(module, ModuleType) and vars(module).get("init_process_group") is original:
+            vars(module)["init_process_group"] = replacement
     # Every way to create a subgroup, including device meshes, ends in this function.
     distributed_c10d._new_process_group_helper = _wrap_new_group(distributed_c10d._new_process_group_helper)
 
