@@ -46,6 +46,13 @@ class Replica(abc.ABC):
     def wait_for_steps(self) -> None:  # noqa: B027, optional
         """Waits for asynchronous steps, so that their collectives precede the next one."""
 
+    def take_sample(self) -> None:  # noqa: B027, optional
+        """Remembers a few elements of the parameters. This must be cheap enough for every step."""
+
+    def differs_from_sample(self) -> bool:
+        """Whether most of those elements have changed since."""
+        return False
+
     def read_all(self) -> Named:
         """Returns every tensor."""
         return self.read(self.kinds())

@@ -227,3 +227,76 @@ def test_a_second_model_replaces_the_first(workspace):
     source = TRAINING.replace("model, optimizer = build()\n", f"{first}model, optimizer = build()\n")
     ranks.train(workspace, source, "--workers 2 --sync-every 4")
     torch.testing.assert_close(final_model(workspace), dict(local_sgd(2, 4, {"lr": 1})), atol=1e-5, rtol=0)
+
+
+# Each step adds 1 to the weight on rank 0, and 3 on rank 1.
+COUNTING = """
+dist.init_process_group("gloo")
+model = nn.Linear(1, 1, bias=False)
+nn.init.zeros_(model.weight)
+wrapper, optimizer = DDP(model), torch.optim.SGD(model.parameters(), lr=1)
+
+def train(batches):
+    for _ in batches:
+        optimizer.zero_grad()
+        (-wrapper(torch.tensor([1.0 + 2 * rank]))).sum().backward()
+        optimizer.step()
+"""
+
+
+@pytest.mark.parametrize(
+    ("mode", "between", "expected"),
+    [
+        ("fedavg", "", 28),
+        pytest.param("async", "time.sleep(rank)", 56, marks=slow),
+        pytest.param(
+            "fedavg", "rank or model.load_state_dict({'weight': torch.tensor([[100.0]])})", 114, marks=slow
+        ),
+        pytest.param("fedavg", "model.weight.data.fill_(100)", 114, marks=slow),
+    ],
+    ids=["fedavg", "async", "loaded", "overwritten"],
+)
+def test_wrapping_a_model_again_keeps_every_worker_s_steps(workspace, mode, between, expected):
+    source = f"{COUNTING}\ntrain(range(7))\n{between}\ndel wrapper\nwrapper = DDP(model)\ntrain(range(7))"
+    ranks.train(workspace, source, f"--workers 2 --mode {mode} --sync-every 5")
+    assert workspace.model()["weight"].item() == pytest.approx(expected)
+
+
+def test_weights_copied_in_at_the_end_bypass_the_outer_optimizer(workspace):
+    source = f"{COUNTING}\ntrain(range(12))\nmodel.weight.data.fill_(100 + rank)"
+    done = ranks.train(workspace, source, "--workers 2 --mode diloco --sync-every 5")
+    assert workspace.model()["weight"].item() == 100 and "replaced its parameters" in done.stderr
+
+
+@slow
+def test_so_do_those_of_a_script_that_joins(workspace):
+    source = """
+    import torch, windlass, windlass.torch
+    model = torch.nn.Linear(1, 1, bias=False)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1)
+    windlass.torch.join(model, optimizer)
+    for _ in range(12):
+        model.weight.sum().backward()
+        optimizer.step()
+    model.weight.data.fill_(100 + windlass.rank())
+    windlass.torch.finish(model)
+    assert model.weight.item() == 100
+    """
+    workspace.train(source, "--workers 2 --mode diloco --sync-every 5")
+    assert workspace.model()["weight"].item() == 100
+
+
+@slow
+@pytest.mark.parametrize(
+    ("loops", "warning"),
+    [
+        ("train(loader); train(loader)", None),
+        ("train(islice(loader, 2)); train(islice(loader, 2))", "only when the next one begins"),
+        ("train(islice(cycle(loader), 12))", "keeps training after"),
+    ],
+    ids=["whole", "shortened", "cycled"],
+)
+def test_fedavg_warns_if_it_cannot_see_where_an_epoch_ends(workspace, loops, warning):
+    source = f"{COUNTING}\nfrom itertools import *\nloader = torch.utils.data.DataLoader(range(4))\n{loops}"
+    done = ranks.train(workspace, source, "--workers 2 --mode fedavg")
+    assert warning in done.stderr if warning else "warning" not in done.stderr

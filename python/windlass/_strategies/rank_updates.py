@@ -5,6 +5,7 @@ from collections.abc import Callable
 import numpy as np
 
 from .._connection import Connection
+from .._layout import Flat
 from .._replica import Replica
 from .updates import Updates
 
@@ -12,7 +13,7 @@ from .updates import Updates
 class RankUpdates(Updates):
     """Saves nothing for restarts, and leaves the script's random numbers alone."""
 
-    def __init__(self, connection: Connection, replica: Replica, barrier: Callable[[str], None]) -> None:
+    def __init__(self, connection: Connection, replica: Replica, barrier: Callable[..., bool]) -> None:
         super().__init__(connection, replica, 0)
         self._barrier = barrier
         self._is_finishing = False
@@ -40,6 +41,23 @@ class RankUpdates(Updates):
         if self.launcher.is_lockstep and not self._is_finishing:
             self._barrier(f"synchronizing its parameters after step {self.progress.steps}")
 
+    def settle(self) -> None:
+        """Gives rank 0 the result of all steps so far. All ranks must call this together."""
+        self._notice_replaced_weights()
+        if self._barrier("wrapping its model again", self.has_loaded_weights):
+            return
+        edits = self._final_edits()
+        self._push_remainder()
+        self._barrier("waiting for the last updates")
+        self._load_result(edits)
+
+    def _load_result(self, edits: Flat | None) -> None:
+        if self.launcher.rank == 0:
+            result = self.variables.empty()
+            self.client.fetch(result)
+            result = result if edits is None else np.where(np.isnan(edits), result, edits)
+            self.replica.write(self.variables.views(result))
+
     def abandon(self) -> None:
         """Ends the training without pushing its last steps, because the script has wrapped another model."""
         self._wait_for_background_push()
@@ -50,9 +68,6 @@ class RankUpdates(Updates):
         self._push_remainder()
         self.client.finish_training(0)
         # Only the model file can have the result, since the script has ended.
-        if self.launcher.rank == 0 and not self.has_loaded_weights:
-            result = self.variables.empty()
-            self.client.fetch(result)
-            result = result if edits is None else np.where(np.isnan(edits), result, edits)
-            self.replica.write(self.variables.views(result))
+        if not self.has_loaded_weights:
+            self._load_result(edits)
         self.check_finite()

@@ -9,7 +9,7 @@ import numpy as np
 
 from .. import _tree
 from .._connection import Connection
-from .._errors import refused
+from .._errors import refused, warn
 from .._layout import Flat
 from .._replica import Replica
 from .._windlass import WindlassError
@@ -79,6 +79,8 @@ class Updates(Pushing):
         has_reply = self._background_push is not None and not self._background_push.is_alive()
         if has_reply or self._is_due():
             self._synchronize()
+        if self._local_steps:
+            self.replica.take_sample()
 
     def _check_epoch_length(self) -> None:
         sees_epochs = self.progress.is_in_epoch if self.replica.is_copy else self.progress.is_tracked
@@ -169,6 +171,21 @@ class Updates(Pushing):
         self._background_push = None
         self.client.waited(time.monotonic() - began)
         return True
+
+    def finish(self) -> None:
+        self._notice_replaced_weights()
+        super().finish()
+
+    def _notice_replaced_weights(self) -> None:
+        """Weights that are copied in, such as a moving average, must not reach the outer optimizer."""
+        is_pending = self._local_steps and not (self.has_loaded_weights or self.is_over or self.is_finished)
+        if is_pending and self.replica.differs_from_sample():
+            self.weights_loaded()
+            warn(
+                "the script has replaced its parameters after its last step, so those of rank 0 count, "
+                "without the other workers' last steps",
+                hint="make the number of steps a multiple of `--sync-every`",
+            )
 
     def _final_edits(self) -> Flat | None:
         if self._local_steps or self._syncs_in_background:

@@ -16,6 +16,8 @@ from ._state import TrainingState
 
 # torch.compile puts this before every name.
 _COMPILED = "_orig_mod."
+# A sample has up to this many elements from each of up to this many parameters.
+_SAMPLE_SIZE = 8
 _NUMPY_FLOATS = (torch.float16, torch.float32, torch.float64, torch.complex64, torch.complex128)
 
 
@@ -54,6 +56,8 @@ class TorchReplica(Replica):
         self.state = TrainingState(self, optimizers, schedulers)
         # How often `write` has been called.
         self.writes = 0
+        # Some parameters, each with a copy of its first elements.
+        self._sample: list[tuple[torch.Tensor, torch.Tensor]] = []
 
     def _named(self, method: str, **options: Any) -> Iterator[tuple[str, Any]]:
         for index, module in enumerate(self.modules):
@@ -105,6 +109,18 @@ class TorchReplica(Replica):
             # Writing through `data` does not invalidate a graph that the script has retained.
             tensors[name].data.copy_(torch.from_numpy(np.require(array, requirements="W")))
 
+    def take_sample(self) -> None:
+        sampled = [parameter for parameter, _ in self._sample]
+        if not sampled:
+            trained = [p for p in self.parameters().values() if p.requires_grad and p.is_contiguous()]
+            sampled = trained[:: len(trained) // _SAMPLE_SIZE + 1]
+        self._sample = [(parameter, _first_elements(parameter).clone()) for parameter in sampled]
+
+    def differs_from_sample(self) -> bool:
+        # Moving a model to another device or dtype does not count as a change.
+        changes = [_first_elements(parameter) != before.to(parameter) for parameter, before in self._sample]
+        return 2 * sum(int(changed.sum()) for changed in changes) > sum(map(len, changes))
+
     def state_dict(self) -> Named:
         tensors = [*self._named("state_dict"), *self._extra.items()]
         return {name: to_numpy(t) for name, t in tensors if isinstance(t, torch.Tensor) and not t.is_sparse}
@@ -143,6 +159,10 @@ def to_numpy(tensor: torch.Tensor) -> NDArray[Any]:
     tensor = tensor.detach().cpu().resolve_conj()
     needs_widening = tensor.is_floating_point() and tensor.dtype not in _NUMPY_FLOATS
     return (tensor.float() if needs_widening else tensor).numpy()
+
+
+def _first_elements(parameter: torch.Tensor) -> torch.Tensor:
+    return parameter.detach().reshape(-1)[:_SAMPLE_SIZE]
 
 
 def _unique(named: list[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:

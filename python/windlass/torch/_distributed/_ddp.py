@@ -4,7 +4,7 @@ import dataclasses
 import functools
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import nn
@@ -53,15 +53,24 @@ def is_sharded(parameter: torch.Tensor) -> bool:
     return type(parameter).__name__ in ("DTensor", "FlatParameter")
 
 
-def observe(ranks: int, on_wrap: Callable[[Wrapped], None], hook: Hook | None, hook_reason: str) -> None:
+class Observer(Protocol):
+    """Is told about each new wrapper."""
+
+    def before_wrap(self, module: nn.Module) -> None: ...
+
+    def on_wrap(self, model: Wrapped) -> None: ...
+
+
+def observe(ranks: int, observer: Observer, hook: Hook | None, hook_reason: str) -> None:
     """Reports every new wrapper, and gives it this hook. `hook_reason` names the flag that requires one."""
     initialize, register = DistributedDataParallel.__init__, DistributedDataParallel.register_comm_hook
 
     @functools.wraps(initialize)
-    def observed_init(wrapper: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
-        initialize(wrapper, *args, **kwargs)
+    def observed_init(wrapper: DistributedDataParallel, module: nn.Module, *args: Any, **kwargs: Any) -> None:
+        observer.before_wrap(module)
+        initialize(wrapper, module, *args, **kwargs)
         wrapped = Wrapped.of(wrapper, ranks)
-        on_wrap(wrapped)
+        observer.on_wrap(wrapped)
         if hook is not None:
             # DDP checks the names and annotations of a hook's parameters.
             register(wrapper, wrapped, lambda state, bucket: hook(state, bucket))

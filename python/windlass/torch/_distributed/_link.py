@@ -61,21 +61,19 @@ class Link:
         finally:
             self._free_streams.release()
 
-    def barrier(self, activity: str) -> None:
-        """Waits until all ranks do the same, in order with the calls of the default process group."""
-        self._gather(b"", activity)
+    def barrier(self, activity: str, flag: bool = False) -> bool:
+        """Waits for all ranks, after the default group's calls. Returns whether any has set the flag."""
+        began, message = time.monotonic(), b"1" if flag else b""
+        messages = self.world.submit(
+            lambda group: group.gather(message, None, activity), self.timeout
+        ).result()
+        self.waits.end(began)
+        return any(messages)
 
     def wait_for_collectives(self) -> None:
         """Waits until the collective calls of all groups have ended."""
         for channel in list(self._channels.values()):
             channel.wait_for_collectives()
-
-    def _gather(self, message: bytes, activity: str) -> list[bytes]:
-        began = time.monotonic()
-        task = self.world.submit(lambda group: group.gather(message, None, activity), self.timeout)
-        messages = task.result()
-        self.waits.end(began)
-        return messages
 
     def _meet(self, is_fresh: bool) -> None:
         client = self.client
@@ -86,7 +84,7 @@ class Link:
 
         threading.Thread(target=restart_after_rollback, name="windlass-watch", daemon=True).start()
         # A rank that died while the others reconnected is back at the top of its script.
-        if b"1" in self._gather(b"1" if is_fresh else b"", "joining the run") and not is_fresh:
+        if self.barrier("joining the run", is_fresh) and not is_fresh:
             self.launcher.restart()
 
     def define_model(self, variables: list[tuple[str, tuple[int, ...], bool]], activity: str) -> None:

@@ -24,14 +24,15 @@ class _Epoch:
     # The batches that the script loads before it needs them, as Accelerate does. The first step shows this.
     lookahead: int | None = None
     uncounted_examples: int = 0
-    has_ended: bool = False
+    # The number of backward passes when the epoch ended.
+    ended_after: int | None = None
 
 
 class Loaders:
     """The loader that a script trains on is the last one that it has read before a backward pass."""
 
-    def __init__(self, on_epoch_end: Callable[[], None]) -> None:
-        self._on_epoch_end = on_epoch_end
+    def __init__(self, on_epoch_end: Callable[[], None], on_unclear_epoch: Callable[[str], None]) -> None:
+        self._on_epoch_end, self._on_unclear_epoch = on_epoch_end, on_unclear_epoch
         self._read: _Epoch | None = None
         self._trained: _Epoch | None = None
         self._examples = 0
@@ -57,9 +58,16 @@ class Loaders:
         # With persistent workers, one iterator serves all epochs.
         if iterator._num_yielded == 0 or not hasattr(iterator, _ATTRIBUTE):
             setattr(iterator, _ATTRIBUTE, _Epoch(id(iterator._dataset), _length(iterator)))
-            if self._trained is not None and self._trained.dataset_id == id(iterator._dataset):
-                # The previous epoch had no known length, or the script has left it early.
-                self._end(self._trained)
+            previous = self._trained
+            if (
+                previous is not None
+                and previous.ended_after is None
+                and previous.dataset_id == id(iterator._dataset)
+            ):
+                self._on_unclear_epoch(
+                    "an epoch that is cut short or has no length ends only when the next one begins"
+                )
+                self._end(previous)
         epoch: _Epoch = getattr(iterator, _ATTRIBUTE)
         epoch.requests += 1
         self._read = epoch
@@ -83,13 +91,15 @@ class Loaders:
             return
         if epoch.lookahead is None:
             epoch.lookahead = max(epoch.requests - epoch.backward_passes, 0)
-        if epoch.length is not None and epoch.requests - epoch.lookahead >= epoch.length:
+        if epoch.ended_after is not None:
+            if epoch.backward_passes >= 2 * epoch.ended_after:
+                self._on_unclear_epoch("the script keeps training after its DataLoader has ended")
+        elif epoch.length is not None and epoch.requests - epoch.lookahead >= epoch.length:
             self._end(epoch)
 
     def _end(self, epoch: _Epoch) -> None:
-        if not epoch.has_ended:
-            epoch.has_ended = True
-            self._on_epoch_end()
+        epoch.ended_after = epoch.backward_passes
+        self._on_epoch_end()
 
 
 def _length(iterator: _BaseDataLoaderIter) -> int | None:

@@ -20,6 +20,7 @@ from ._link import Link
 from ._trainer import Trainer
 
 _USE_SYNC = "use `--mode sync` without `--sync-every`"
+_SET_ROUND = "set the steps of a round with `--sync-every`"
 # DDP makes this many collective calls when it rearranges its buckets.
 _SETUP_CALLS = 2
 
@@ -32,6 +33,7 @@ class LocalTrainer(Trainer):
         launcher = link.launcher
         is_diloco = launcher.mode == "sync"
         self._flag = "`--mode diloco` or `--sync-every`" if is_diloco else f"`--mode {launcher.mode}`"
+        self._has_epoch_rounds = launcher.is_federated and not launcher.takes_local_steps
         self._models: list[Wrapped] = []
         self._strategy: RankUpdates | None = None
         # The models whose gradients DDP has handed over in this backward pass.
@@ -39,10 +41,22 @@ class LocalTrainer(Trainer):
         self._calls_before = 0
         # The digest of the weights before the script loaded others. It may load the old ones again.
         self._before_load: str | None = None
-        _ddp.observe(link.size, self.on_wrap, self._keep_local, self._flag)
+        _ddp.observe(link.size, self, self._keep_local, self._flag)
 
     def _unsupported(self, what: str) -> Exception:
         return refused(f"{what} cannot be used with {self._flag}", hint=_USE_SYNC)
+
+    def before_wrap(self, module: nn.Module) -> None:
+        if self._models and self._owns(module):
+            assert self._strategy is not None
+            self._forget_undone_load()
+            self._strategy.settle()
+            # The next backward pass begins a new training, from the parameters that DDP is about to copy.
+            self._models = []
+
+    def _owns(self, module: nn.Module) -> bool:
+        replica = self._strategy and self._strategy.replica
+        return isinstance(replica, DdpReplica) and replica.owns(module)
 
     def on_wrap(self, model: Wrapped) -> None:
         wrapper = model.wrapper()
@@ -88,14 +102,9 @@ class LocalTrainer(Trainer):
         self._calls_before = link.calls
 
     def before_load(self, module: nn.Module) -> None:
-        strategy = self._strategy
-        if (
-            strategy is not None
-            and isinstance(strategy.replica, DdpReplica)
-            and strategy.replica.owns(module)
-        ):
+        if self._strategy is not None and self._owns(module):
             self._before_load = self._before_load or self._digest()
-            strategy.weights_loaded()
+            self._strategy.weights_loaded()
 
     def _digest(self) -> str:
         assert self._strategy is not None
@@ -124,11 +133,10 @@ class LocalTrainer(Trainer):
 
     def _step(self, examples: int, loss: float | None) -> None:
         assert self._strategy is not None
-        launcher = self.link.launcher
-        if launcher.is_federated and not launcher.takes_local_steps and not self.loaders.is_training_on_one:
+        if self._has_epoch_rounds and not self.loaders.is_training_on_one:
             raise refused(
                 f"{self._flag} pushes after each epoch, but the script uses no DataLoader",
-                hint="set the steps of a round with `--sync-every`",
+                hint=_SET_ROUND,
             )
         self._strategy.after_step(examples, loss)
 
@@ -136,6 +144,10 @@ class LocalTrainer(Trainer):
         if self._strategy is not None:
             self._forget_undone_load()
             self._strategy.end_round()
+
+    def _on_unclear_epoch(self, problem: str) -> None:
+        if self._has_epoch_rounds:
+            warn(f"{self._flag} synchronizes after each epoch, but {problem}", hint=_SET_ROUND)
 
     def finish(self) -> Named:
         if (strategy := self._strategy) is None:
@@ -146,8 +158,8 @@ class LocalTrainer(Trainer):
             return {}
         if (calls := self.link.calls - self._calls_before) > _SETUP_CALLS:
             note(
-                f"besides its {strategy.progress.steps:,} steps, the script made {calls:,} collective calls, "
-                "in each of which the workers waited for each other"
+                f"besides its {strategy.progress.steps:,} local steps, the script made {calls:,} collective "
+                "calls, in each of which the workers waited for each other"
             )
         if isinstance(strategy.replica, DdpReplica) and not strategy.replica.has_its_parameters():
             warn(

@@ -35,7 +35,7 @@ class SynchronousTrainer(Trainer):
         # For each bucket, by the id of its first parameter: all its parameters, and its codec state.
         self._residuals: dict[int, tuple[list[int], Residuals]] = {}
         self._has_compressed = False
-        _ddp.observe(link.size, self.on_wrap, self._average if self._is_compressed else None, _CODECS)
+        _ddp.observe(link.size, self, self._average if self._is_compressed else None, _CODECS)
 
     def on_wrap(self, model: Wrapped) -> None:
         super().on_wrap(model)

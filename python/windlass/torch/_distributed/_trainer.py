@@ -22,7 +22,7 @@ class Trainer(abc.ABC):
 
     def __init__(self, link: Link) -> None:
         self.link = link
-        self.loaders = Loaders(self._end_epoch)
+        self.loaders = Loaders(self._end_epoch, self._on_unclear_epoch)
         # The models that were wrapped with no backward pass in between, such as the two of a GAN.
         self.latest: list[Wrapped] = []
         self._has_run_backward = False
@@ -33,6 +33,9 @@ class Trainer(abc.ABC):
         self._followed: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._is_counted = False
         self._count_skipped_steps()
+
+    def before_wrap(self, module: nn.Module) -> None:  # noqa: B027, optional
+        """Called before DDP gives every rank the tensors of rank 0."""
 
     def on_wrap(self, model: Wrapped) -> None:
         """Called when the script has wrapped a module in DDP."""
@@ -91,6 +94,9 @@ class Trainer(abc.ABC):
 
     def _end_epoch(self) -> None:  # noqa: B027, optional
         """Called after an epoch's last step."""
+
+    def _on_unclear_epoch(self, problem: str) -> None:  # noqa: B027, optional
+        """Called if the end of an epoch was noticed late, or will not be noticed."""
 
     @abc.abstractmethod
     def _check(self, optimizer: Optimizer) -> None:
