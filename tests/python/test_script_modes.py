@@ -170,9 +170,13 @@ def test_loading_clamping_and_restoring_weights_take_effect(workspace, flags, sh
     trial.run(f"--workers 2 {flags}")
     best = trial.result(0)["best"]
     assert best.min() > 0.1
-    for result in map(trial.result, range(2)):
+    for rank, result in enumerate(map(trial.result, range(2))):
+        idle = result["idle while training"]
+        # Where workers do not wait for each other, rank 1 can take steps before rank 0 has reached its load.
+        if rank == 1 and not re.search("diloco|fedavg", flags):
+            idle = np.trim_zeros(idle, "f")
         # Applying the loaded weights once per worker, or through the servers' momentum, would give more.
-        np.testing.assert_allclose(result["idle while training"], [5] * 100, atol=1e-5)
+        np.testing.assert_allclose(idle, 5, atol=1e-5)
         np.testing.assert_allclose(result["first.idle"], 5, atol=1e-5)
         if clamps:
             np.testing.assert_allclose(result["first.rising"], 0.25, atol=0.05)
