@@ -95,7 +95,7 @@ def test_the_model_file_has_every_step_of_every_worker(workspace, workers, flags
         ),
     ],
 )
-def test_every_step_counts_once_between_the_script_s_own_collectives(workspace, flags):
+def test_every_step_counts_between_the_script_s_own_collectives(workspace, flags):
     source = """
     dist.init_process_group("gloo")
     model = nn.Linear(2, 1, bias=False)
@@ -112,8 +112,9 @@ def test_every_step_counts_once_between_the_script_s_own_collectives(workspace, 
     """
     ranks.train(workspace, source, f"--workers 2 {flags}")
     assert workspace.summary()["examples"] == 40
-    # In the asynchronous modes, the servers add up the updates. A reply in the background undoes some steps.
-    expected = pytest.approx(7, abs=3) if "--in-flight" in flags else 20
+    # The asynchronous modes add up the updates. DiLoCo averages them, which gives 10. With
+    # `--in-flight 2`, a step that is taken during a transfer counts half, which gives at least 5.
+    expected = pytest.approx(7.5, abs=2.5) if "--in-flight" in flags else 20
     assert workspace.model()["weight"].tolist() == [[expected] * 2]
 
 

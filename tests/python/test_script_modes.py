@@ -18,6 +18,8 @@ from torch import nn
 """
 # Each step adds 0.01 to `rising`, and leaves `idle` unchanged. A worker takes 100 steps in each training.
 EDITS = f"""{IMPORTS}
+import os, time
+
 def build():
     model = nn.ParameterDict({{"rising": torch.zeros(3), "idle": torch.zeros(3)}})
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
@@ -35,7 +37,11 @@ def steps(model, optimizer, loader):
 model, optimizer, loader = build()
 model.load_state_dict({{"rising": torch.full((3,), -0.25), "idle": torch.full((3,), 5.0)}})
 idle = []
+# Where workers do not wait for each other, a load takes effect only when rank 0 takes its next step.
+while not LOCKSTEP and windlass.rank() == 1 and not os.path.exists("loaded"):
+    time.sleep(0.01)
 for _ in steps(model, optimizer, loader):
+    open("loaded", "w").close()
     idle.append(model.idle[0].item())
     if CLAMPS:
         with torch.no_grad():
@@ -166,17 +172,14 @@ def assert_matches_fedavg(trial, workers, training=0, server_update=lambda name,
 )
 def test_loading_clamping_and_restoring_weights_take_effect(workspace, flags, share):
     clamps = (flags, share) not in [("--mode async", "auto"), ("--mode ssp", "auto")]
-    trial = Trial(workspace, workspace.write(f"SHARE, CLAMPS = {share!r}, {clamps}{EDITS}"))
+    settings = share, clamps, flags.split()[1] in ("diloco", "fedavg")
+    trial = Trial(workspace, workspace.write(f"SHARE, CLAMPS, LOCKSTEP = {settings}{EDITS}"))
     trial.run(f"--workers 2 {flags}")
     best = trial.result(0)["best"]
     assert best.min() > 0.1
-    for rank, result in enumerate(map(trial.result, range(2))):
-        idle = result["idle while training"]
-        # Where workers do not wait for each other, rank 1 can take steps before rank 0 has reached its load.
-        if rank == 1 and not re.search("diloco|fedavg", flags):
-            idle = np.trim_zeros(idle, "f")
+    for result in map(trial.result, range(2)):
         # Applying the loaded weights once per worker, or through the servers' momentum, would give more.
-        np.testing.assert_allclose(idle, 5, atol=1e-5)
+        np.testing.assert_allclose(result["idle while training"], [5] * 100, atol=1e-5)
         np.testing.assert_allclose(result["first.idle"], 5, atol=1e-5)
         if clamps:
             np.testing.assert_allclose(result["first.rising"], 0.25, atol=0.05)
@@ -194,7 +197,7 @@ from windlass._strategies.board import Board
 # A worker calls this just before it fetches the result.
 Board.wait_while = lambda *_: time.sleep(2 * windlass.rank())
 """
-    trial = Trial(workspace, workspace.write(f"SHARE, CLAMPS = 'auto', False{delay}{EDITS}"))
+    trial = Trial(workspace, workspace.write(f"SHARE, CLAMPS, LOCKSTEP = 'auto', False, False{delay}{EDITS}"))
     trial.run("--workers 2 --mode async")
     np.testing.assert_array_equal(trial.result(1)["first.rising"], trial.result(0)["first.rising"])
 
