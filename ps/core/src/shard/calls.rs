@@ -122,7 +122,11 @@ impl<B: PushedGradient> Shard<B> {
     }
 }
 
-fn presence(ledger: &Ledger, exiting: &BTreeSet<WorkerId>, is_idle: bool) -> impl Fn(WorkerId) -> Presence {
+fn presence<'a>(
+    ledger: &'a Ledger,
+    exiting: &'a BTreeSet<WorkerId>,
+    is_idle: bool,
+) -> impl Fn(WorkerId) -> Presence {
     move |worker| match (ledger.is_done(worker), ledger.is_member(worker)) {
         (true, _) if !is_idle => Presence::Finished,
         (false, true) if exiting.contains(&worker) => Presence::Exiting,
