@@ -107,6 +107,14 @@ fn a_standby_that_takes_over_after_a_rollback_has_no_residuals() {
 }
 
 #[test]
+fn a_checkpoint_keeps_the_residuals_of_a_worker_that_is_asked_on_two_streams() {
+    // A request on a second stream arrives between the parts of the worker's answer on the first.
+    let played = verified(&Config::drawn(931_024_265), false);
+    let count = played.counts.of("left out before a checkpoint");
+    assert!(count > 0, "the seed draws another run: find one that shows it");
+}
+
+#[test]
 fn scripts_match_their_oracle_whatever_goes_wrong() {
     let mut counts = Counts::default();
     for seed in seeds(400) {

@@ -71,8 +71,9 @@ struct Collecting {
 struct Owed {
     /// The first of its pushes that is not in the part, and the first step of which no push is.
     next: Resume,
-    /// The session on which it was asked.
-    asked: Option<SessionId>,
+    /// The sessions on which it was asked. An answer counts on each of them: if a later request cancelled an earlier
+    /// one, part of an answer could be dropped and its end accepted.
+    asked: BTreeSet<SessionId>,
 }
 
 impl ResidualCollector {
@@ -128,7 +129,7 @@ impl<B: PushedGradient> Shard<B> {
         let is_owing = |worker: &WorkerId| !left.excused.contains(worker) && !self.stage.is_idle();
         let owed = self.ledger.members().filter(is_owing).map(|worker| {
             let sequence = unsettled.get(&worker).copied().unwrap_or_default();
-            (worker, Owed { next: Resume { sequence, step }, asked: None })
+            (worker, Owed { next: Resume { sequence, step }, asked: BTreeSet::new() })
         });
         left.keeping = Some(Collecting { checkpoint, since: now, image, owed: owed.collect() });
         let parked: Vec<_> = self.parked.iter().map(|(&worker, parked)| (worker, parked.session)).collect();
@@ -142,8 +143,10 @@ impl<B: PushedGradient> Shard<B> {
     pub(super) fn ask_to_give(&mut self, worker: WorkerId, session: SessionId, out: &mut Vec<Effect>) {
         let Some(left) = &mut self.left else { return };
         let Some(Collecting { checkpoint, owed, .. }) = &mut left.keeping else { return };
-        let Some(owed) = owed.get_mut(&worker).filter(|owed| owed.asked != Some(session)) else { return };
-        owed.asked = Some(session);
+        let Some(owed) = owed.get_mut(&worker) else { return };
+        if !owed.asked.insert(session) {
+            return;
+        }
         // Until the worker has answered, the table may lack some of its residuals.
         let known = left.known.remove(&worker);
         let all = known.is_none() || known != self.ledger.incarnation(worker);
@@ -160,7 +163,7 @@ impl<B: PushedGradient> Shard<B> {
         let (values, by_client) = (self.shape.values(), self.by_client);
         let Some(left) = &mut self.left else { return };
         let Some(keeping) = left.keeping.as_mut().filter(|k| k.checkpoint == checkpoint) else { return };
-        if keeping.owed.get(&worker).is_none_or(|owed| owed.asked != Some(session)) {
+        if keeping.owed.get(&worker).is_none_or(|owed| !owed.asked.contains(&session)) {
             return;
         }
         match part {
