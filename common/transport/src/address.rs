@@ -1,6 +1,6 @@
 //! Resolves and compares the addresses of peers.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
@@ -14,7 +14,15 @@ const LOOK_UP: Duration = Duration::from_secs(5);
 
 /// Whether a peer at this address is on this machine.
 pub(crate) fn is_local(address: SocketAddr) -> bool {
-    address.ip().to_canonical().is_loopback()
+    let address = canonical(address);
+    let any: IpAddr =
+        if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    // Connecting sends nothing, but makes the system choose a source address. For one of its own, that is the same.
+    let source = || {
+        let socket = UdpSocket::bind((any, 0))?;
+        socket.connect(address).and_then(|()| socket.local_addr())
+    };
+    address.ip().is_loopback() || source().is_ok_and(|source| source.ip() == address.ip())
 }
 
 /// Turns an IPv4 address that an IPv6 socket has mapped (`::ffff:127.0.0.1`) back into an IPv4 address.

@@ -8,14 +8,14 @@ use rustls::pki_types::CertificateDer;
 
 use crate::address::{canonical, is_local};
 use crate::error::ConnectionLost;
-use crate::frame::{FrameReceiver, FrameSender};
+use crate::frame::{FrameReceiver, FrameSender, OrderedStream};
 use crate::identity::{IdentityError, role_of};
 use crate::limits::Limits;
 use crate::meter::{Counters, Meter};
 use crate::pacing::Link;
-use crate::precedence::Precedence;
 use crate::priority::Priority;
 use crate::role::Role;
+use crate::turns::Turns;
 
 /// A connection to one authenticated peer. Clones share it; it closes when the last clone and stream are
 /// dropped.
@@ -25,11 +25,12 @@ pub struct Connection {
     peer: Role,
     counters: Arc<Counters>,
     link: Arc<Link>,
-    precedence: Arc<Precedence>,
+    turns: Arc<Turns>,
     /// Bytes that its socket holds until they are read.
     held: u32,
     /// Whether its peer has a socket and a thread of its own here.
     has_lane: bool,
+    is_local: bool,
 }
 
 impl Connection {
@@ -44,8 +45,9 @@ impl Connection {
         let certificate = certificates.as_deref().and_then(|chain| chain.first());
         let peer = role_of(certificate.ok_or(IdentityError::NoCertificate)?)?;
         let held = u32::try_from(limits.socket_buffer).unwrap_or(u32::MAX);
-        let (counters, precedence) = Default::default();
-        Ok(Self { inner, peer, counters, link, precedence, held, has_lane: false })
+        let (counters, turns) = Default::default();
+        let is_local = is_local(inner.remote_address());
+        Ok(Self { inner, peer, counters, link, turns, held, has_lane: false, is_local })
     }
 
     /// Notes whether the peer has a socket and a thread of its own here.
@@ -76,7 +78,7 @@ impl Connection {
 
     /// Whether the peer is on this machine, where datagrams are large.
     pub fn is_local(&self) -> bool {
-        is_local(self.remote_address())
+        self.is_local
     }
 
     /// Bytes that the socket of this connection holds until they are read: what the kernel has granted of
@@ -96,6 +98,11 @@ impl Connection {
     /// was allowed before. At first the [`Limits`](crate::Limits) say it.
     pub fn set_receive_window(&self, bytes: u32) {
         self.inner.set_receive_window(bytes.into());
+    }
+
+    /// Sets how many streams the peer may have open at once. At first the [`Limits`](crate::Limits) say it.
+    pub fn set_streams_max(&self, count: u32) {
+        self.inner.set_max_concurrent_bi_streams(count.into());
     }
 
     /// Opens a stream in both directions. The peer sees it with the first frame sent on it.
@@ -129,8 +136,9 @@ impl Connection {
     }
 
     fn framed(&self, send: quinn::SendStream, receive: quinn::RecvStream) -> (FrameSender, FrameReceiver) {
-        let precedence = Arc::clone(&self.precedence);
-        let sender = FrameSender::new(send, Arc::clone(&self.counters), Arc::clone(&self.link), precedence);
+        let turns = Arc::clone(&self.turns);
+        let sender = FrameSender::new(send, Arc::clone(&self.counters), Arc::clone(&self.link), turns);
+        let receive = OrderedStream::new(receive, self.is_local);
         (sender, FrameReceiver::new(receive, Arc::clone(&self.counters), Arc::clone(&self.link)))
     }
 

@@ -19,6 +19,7 @@ use crate::limits::Limits;
 use crate::local::peer_sockets::{PeerSockets, Template};
 use crate::pacing::Link;
 use crate::quic_config::{self, Path};
+use crate::resets::ResetKeys;
 use crate::role::Role;
 
 /// How long an attempt to connect may go unanswered until it is given up for a new one, whose packets follow
@@ -58,15 +59,16 @@ impl Endpoint {
     pub fn bind(address: SocketAddr, identity: &Identity, limits: &Limits) -> Result<Self, TransportError> {
         let (socket, limits) = quic_config::bound(address, limits)?;
         let own = socket.try_clone().map_err(TransportError::Socket)?;
-        let config = quic_config::own_config(identity, &limits)?;
+        let keys = ResetKeys::new(identity, socket.local_addr().map_err(TransportError::Socket)?.port());
+        let config = quic_config::endpoint_config(&limits)?;
         let first = limits.receive_window.min(limits.first_window);
         let accepted = Limits { receive_window: first, ..limits.clone() };
         let server = quic_config::server_config(identity, &accepted, Path::Local)?;
-        let inner =
-            quic_config::with_socket(socket, address, config.clone(), server.clone(), identity, &limits)?;
+        let own_config = keys.configure(config.clone());
+        let inner = quic_config::with_socket(socket, address, own_config, server.clone(), identity, &limits)?;
         let mut endpoint = Self::from_quinn(inner, identity, &limits)?;
         let link = Arc::clone(&endpoint.link);
-        let template = Template { socket: own, config, server, limits, link };
+        let template = Template { socket: own, config, keys, server, limits, link };
         endpoint.peer_sockets = Some(Arc::new(PeerSockets::new(template)));
         Ok(endpoint)
     }

@@ -15,11 +15,13 @@ mod error;
 mod gaps;
 mod patience;
 mod prefix;
+mod reassembly;
 mod receiver;
 mod sender;
 
 pub use error::{FrameError, FramePart};
 pub use gaps::{GAP_MIN, SparsePayload, travelling};
 pub use prefix::{FRAME_VERSION, PREFIX_BYTES};
+pub(crate) use reassembly::OrderedStream;
 pub use receiver::FrameReceiver;
 pub use sender::FrameSender;

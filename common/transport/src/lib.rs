@@ -1,7 +1,7 @@
 //! Carries frames between authenticated processes over QUIC, without knowing what they mean.
 //!
 //! This is the only crate that names quinn or rustls. It owns endpoints, TLS identities, socket buffers, MTU,
-//! stream priorities, byte meters and the framing of streams.
+//! congestion control, stream priorities, byte meters and the framing of streams.
 //!
 //! # Waiting
 //!
@@ -28,6 +28,7 @@ mod address;
 mod aegis;
 mod authority;
 mod ciphers;
+mod congestion;
 mod connection;
 mod endpoint;
 mod error;
@@ -39,14 +40,16 @@ mod local;
 mod meter;
 mod pacing;
 mod pool;
-mod precedence;
 mod priority;
 pub mod quic_config;
+mod resets;
 mod role;
 mod tls;
+mod turns;
 
 pub use address::resolve;
 pub use authority::RunAuthority;
+pub use congestion::{CONGESTION_CONTROL_VARIABLE, CongestionControl, UnknownCongestionControl};
 pub use connection::Connection;
 pub use endpoint::Endpoint;
 pub use error::{ConnectionLost, TransportError};

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::congestion::CongestionControl;
+
 /// One mebibyte in bytes.
 const MIB: u64 = 1024 * 1024;
 /// Quinn sends up to 10 datagrams of the MTU at once, and a batch of more than 65,507 bytes fails silently.
@@ -22,16 +24,21 @@ pub struct Limits {
     pub connections: usize,
     /// Handshakes that wait to be accepted; further ones are refused. Default 128.
     pub incoming: usize,
-    /// Streams that a peer may have open at once on a connection. Default 64.
+    /// Streams that a peer may have open at once on a connection, until
+    /// [`Connection::set_streams_max`](crate::Connection::set_streams_max) is called. Default 64.
     pub streams: u32,
-    /// Bytes that a peer may send on one stream ahead of the reader. Default 16 MiB.
+    /// Bytes that a peer may send on one stream ahead of the reader. Default 48 MiB.
     pub stream_window: u64,
+    /// The same for peers on this machine, if it is smaller. Default 16 MiB.
+    pub local_stream_window: u64,
     /// Bytes that a peer may send on one connection ahead of its readers. Default 64 MiB.
     pub receive_window: u64,
     /// The receive window of a new connection from a peer on this machine, if it is smaller. It holds until
     /// [`Connection::set_receive_window`](crate::Connection::set_receive_window) is called. Default 64 MiB.
     pub first_window: u64,
-    /// Bytes written to a connection that the peer has not acknowledged yet. Default 64 MiB.
+    /// Bytes written to a connection that the peer has not acknowledged yet. Default 40 MiB, which is two round
+    /// trips of 150 ms at 1 Gbit/s. A peer grants credit in eighths of its windows, which on a slow link can be a minute
+    /// apart. With less than seven eighths of those, a writer never waits for credit unless the peer stops reading.
     pub send_window: u64,
     /// Bytes that the windows of all connections may add up to, checked when an endpoint is made. Default 16
     /// GiB.
@@ -41,7 +48,7 @@ pub struct Limits {
     pub socket_buffer: usize,
     /// Largest UDP payload in bytes to discover when sending. Default 6,500.
     pub mtu: u16,
-    /// The same for peers on this machine, which are reached at a loopback address. With 60,000 bytes a step
+    /// The same for peers on this machine. With 60,000 bytes a step
     /// of 2NN in int8 would take four datagrams each way instead of three. Default 65,400.
     pub local_mtu: u16,
     /// A connection ends when nothing has come from the peer for this long. Keep-alives are sent at a third
@@ -49,6 +56,8 @@ pub struct Limits {
     pub idle: Duration,
     /// Time for a peer to finish a handshake that it has begun. Default 10 s.
     pub handshake: Duration,
+    /// The congestion controller for peers on other machines.
+    pub congestion_control: CongestionControl,
 }
 
 impl Default for Limits {
@@ -57,16 +66,18 @@ impl Default for Limits {
             connections: 64,
             incoming: 128,
             streams: 64,
-            stream_window: 16 * MIB,
+            stream_window: 48 * MIB,
+            local_stream_window: 16 * MIB,
             receive_window: 64 * MIB,
             first_window: 64 * MIB,
-            send_window: 64 * MIB,
+            send_window: 40 * MIB,
             window_memory: 16 * 1024 * MIB,
             socket_buffer: 4 * 1024 * 1024,
             mtu: 6_500,
             local_mtu: 65_400,
             idle: Duration::from_secs(10),
             handshake: Duration::from_secs(10),
+            congestion_control: CongestionControl::default(),
         }
     }
 }
@@ -124,6 +135,7 @@ impl Limits {
         in_range("incoming", self.incoming as u64, 1, u32::MAX.into())?;
         in_range("streams", self.streams.into(), 1, u32::MAX.into())?;
         in_range("stream_window", self.stream_window, WINDOW_MIN, VARINT_MAX)?;
+        in_range("local_stream_window", self.local_stream_window, WINDOW_MIN, VARINT_MAX)?;
         in_range("receive_window", self.receive_window, WINDOW_MIN, VARINT_MAX)?;
         in_range("send_window", self.send_window, WINDOW_MIN, VARINT_MAX)?;
         in_range("mtu", self.mtu.into(), MTU_MIN.into(), MTU_MAX.into())?;
@@ -167,8 +179,8 @@ mod tests {
         let cases = [
             (Limits { connections: 0, ..Limits::default() }, "connections is 0, but must be from 1"),
             (
-                Limits { connections: 129, ..Limits::default() },
-                "could hold 16512 MiB, but window_memory is 16384",
+                Limits { connections: 158, ..Limits::default() },
+                "could hold 16432 MiB, but window_memory is 16384",
             ),
             (Limits { mtu: 6_551, ..Limits::default() }, "mtu is 6551, but must be from 1200 to 6550"),
             (
@@ -184,6 +196,6 @@ mod tests {
             let text = limits.check().unwrap_err().to_string();
             assert!(text.contains(expected), "{text}");
         }
-        Limits { connections: 128, ..Limits::default() }.check().unwrap();
+        Limits { connections: 157, ..Limits::default() }.check().unwrap();
     }
 }

@@ -15,8 +15,6 @@ use quinn::{
     AckFrequencyConfig, AsyncUdpSocket, ClientConfig, EndpointConfig, IdleTimeout, MtuDiscoveryConfig,
     Runtime, ServerConfig, TransportConfig, VarInt,
 };
-use quinn_proto::HashedConnectionIdGenerator;
-use ring::hmac;
 use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, Type};
 
 use crate::error::TransportError;
@@ -33,10 +31,6 @@ const INITIAL_RTT: Duration = Duration::from_millis(33);
 /// answers then that it does not know the connection. With a quarter of this time a thousand workers that wait
 /// on one machine kept its cores busy.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(1);
-/// Bytes that may be on their way to another machine before the first is acknowledged. Afterwards the window
-/// only grows while it is full, which is until a message just fits, and packets are spread over the round trip
-/// by it. From quinn's first window of 14,720 bytes, messages of 100 kB took most of a round trip more each way.
-const FAR_WINDOW: u64 = 1 << 20;
 /// Packets within this machine that are acknowledged together. Within [`LOCAL_ACK_DELAY`] there mostly is an
 /// answer that acknowledges them by the way, and nobody is woken for nothing. One packet more than this may
 /// be sent at once from the beginning, so that no sender waits for that delay.
@@ -55,7 +49,7 @@ pub(crate) const SHUTTING_DOWN: &[u8] = b"the process is shutting down";
 /// Where a peer is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Path {
-    /// On this machine, reached at a loopback address.
+    /// On this machine.
     Local,
     /// Anywhere else.
     Far,
@@ -81,7 +75,7 @@ fn at(
     limits: &Limits,
 ) -> Result<(quinn::Endpoint, Limits), TransportError> {
     let (socket, limits) = bound(address, limits)?;
-    let (config, server) = (own_config(identity, &limits)?, server_config(identity, &limits, Path::Local)?);
+    let (config, server) = (endpoint_config(&limits)?, server_config(identity, &limits, Path::Local)?);
     let socket = one_datagram::of_few(&*runtime()?, socket)
         .map_err(|source| TransportError::Bind { address, source })?;
     Ok((assemble(socket, config, server, identity, &limits)?, limits))
@@ -110,13 +104,6 @@ pub(crate) fn bound(address: SocketAddr, limits: &Limits) -> Result<(UdpSocket, 
     bind().map_err(|source| TransportError::Bind { address, source })
 }
 
-/// The endpoint configuration of this process.
-pub(crate) fn own_config(identity: &Identity, limits: &Limits) -> Result<EndpointConfig, TransportError> {
-    let mut config = endpoint_config(limits)?;
-    recognise_after_restart(&mut config, identity);
-    Ok(config)
-}
-
 /// Makes an endpoint for many peers over a socket that was bound to this address.
 pub(crate) fn with_socket(
     socket: UdpSocket,
@@ -129,20 +116,6 @@ pub(crate) fn with_socket(
     let wrapped = runtime()?.wrap_udp_socket(socket);
     let socket = wrapped.map_err(|source| TransportError::Bind { address, source })?;
     assemble(socket, config, server, identity, limits)
-}
-
-/// Lets peers recognise a process that is restarted on the same port with the same identity. It makes the
-/// same reset tokens, and knows the connection ids that it gave out before. So it can say at
-/// once that those connections are gone (RFC 9000, section 10.3), and their peers need not wait for the idle
-/// timeout.
-fn recognise_after_restart(config: &mut EndpointConfig, identity: &Identity) {
-    let secret = hmac::Key::new(hmac::HMAC_SHA256, identity.key().secret_der());
-    let derived = |label: &str| hmac::sign(&secret, label.as_bytes());
-    let reset = hmac::Key::new(hmac::HMAC_SHA256, derived("windlass stateless reset").as_ref());
-    config.reset_key(Arc::new(reset));
-    let ids = derived("windlass connection ids");
-    let ids = u64::from_le_bytes(ids.as_ref()[..8].try_into().expect("a hash of 32 bytes has 8"));
-    config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(ids)));
 }
 
 /// As [`endpoint`], over any socket, such as one end of a simulated network. The configuration is that of
@@ -235,15 +208,18 @@ fn transport_config(
         Path::Far => mtu.upper_bound(limits.mtu),
     };
     // Within a machine packets are lost only if a socket's buffer is full. So no window is larger than that.
-    let held = match path {
-        Path::Local => (limits.socket_buffer as u64).max(WINDOW_MIN),
-        Path::Far => u64::MAX,
+    let (held, stream_window) = match path {
+        Path::Local => (
+            (limits.socket_buffer as u64).max(WINDOW_MIN),
+            limits.stream_window.min(limits.local_stream_window),
+        ),
+        Path::Far => (u64::MAX, limits.stream_window),
     };
     let mut config = TransportConfig::default();
     config
         .enable_segmentation_offload(path == Path::Far)
         .mtu_discovery_config(Some(mtu))
-        .stream_receive_window(varint(limits.stream_window.min(held))?)
+        .stream_receive_window(varint(stream_window.min(held))?)
         .receive_window(varint(limits.receive_window.min(held))?)
         .send_window(limits.send_window)
         .max_concurrent_bidi_streams(limits.streams.into())
@@ -252,15 +228,14 @@ fn transport_config(
         .max_idle_timeout(Some(IdleTimeout::try_from(limits.idle).map_err(TransportError::tls)?))
         .keep_alive_interval(Some(keep_alive))
         .initial_rtt(INITIAL_RTT);
-    let mut cubic = CubicConfig::default();
-    cubic.initial_window(FAR_WINDOW);
+    config.congestion_controller_factory(limits.congestion_control.factory());
     if path == Path::Local {
+        let mut cubic = CubicConfig::default();
         cubic.initial_window(u64::from(limits.local_mtu) * u64::from(LOCAL_UNACKNOWLEDGED + 1));
         let mut seldom = AckFrequencyConfig::default();
         seldom.ack_eliciting_threshold(LOCAL_UNACKNOWLEDGED.into()).max_ack_delay(Some(LOCAL_ACK_DELAY));
-        config.ack_frequency_config(Some(seldom));
+        config.ack_frequency_config(Some(seldom)).congestion_controller_factory(Arc::new(cubic));
     }
-    config.congestion_controller_factory(Arc::new(cubic));
     Ok(config)
 }
 

@@ -65,6 +65,12 @@ pub enum FrameError {
     /// A sparse payload is longer than what was read of it.
     #[error("a payload is longer than its header specifies")]
     GoesOn,
+    /// A lost packet is still missing long after those that follow it.
+    #[error("more than {limit} bytes have arrived after a lost packet that was never sent again")]
+    GapNotFilled {
+        /// The most bytes that are kept.
+        limit: usize,
+    },
     /// The header is larger than allowed.
     #[error("a frame's header has {found} bytes, over the limit of {limit}")]
     HeaderTooLong {

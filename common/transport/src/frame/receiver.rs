@@ -13,6 +13,7 @@ use super::error::{FrameError, FramePart};
 use super::gaps::{self, Run};
 use super::patience::patient;
 use super::prefix::{FRAME_VERSION, Form, MAGIC, PREFIX_BYTES};
+use super::reassembly::OrderedStream;
 use crate::meter::Counters;
 use crate::pacing::Link;
 
@@ -27,7 +28,7 @@ enum Ahead {
 /// The receiving half of a stream of frames. Dropping it tells the peer to stop sending.
 #[derive(Debug)]
 pub struct FrameReceiver {
-    stream: quinn::RecvStream,
+    stream: OrderedStream,
     /// Bytes that quinn has handed over and that nobody has read yet. It is asked once for each packet,
     /// however many runs that has.
     held: Bytes,
@@ -51,7 +52,7 @@ pub struct FrameReceiver {
 }
 
 impl FrameReceiver {
-    pub(crate) fn new(stream: quinn::RecvStream, counters: Arc<Counters>, link: Arc<Link>) -> Self {
+    pub(crate) fn new(stream: OrderedStream, counters: Arc<Counters>, link: Arc<Link>) -> Self {
         Self {
             stream,
             held: Bytes::new(),
@@ -262,8 +263,7 @@ impl FrameReceiver {
         halted: impl FnOnce(Duration) -> FrameError,
     ) -> Result<usize, FrameError> {
         if self.held.is_empty() {
-            let chunk = patient(patience, self.stream.read_chunk(usize::MAX, true), halted).await?;
-            self.held = chunk.map_or_else(Bytes::new, |chunk| chunk.bytes);
+            self.held = patient(patience, self.stream.next(), halted).await?;
         }
         Ok(self.held.len())
     }

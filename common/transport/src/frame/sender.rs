@@ -13,8 +13,8 @@ use super::patience::patient;
 use super::prefix::{FRAME_VERSION, Form, MAGIC, PREFIX_BYTES};
 use crate::meter::Counters;
 use crate::pacing::Link;
-use crate::precedence::Precedence;
 use crate::priority::Priority;
+use crate::turns::Turns;
 
 /// Bytes allocated at a time for prefixes and headers.
 const SCRATCH_BYTES: usize = 4096;
@@ -25,7 +25,7 @@ pub struct FrameSender {
     stream: quinn::SendStream,
     counters: Arc<Counters>,
     link: Arc<Link>,
-    precedence: Arc<Precedence>,
+    turns: Arc<Turns>,
     is_urgent: AtomicBool,
     is_metered: bool,
     scratch: BytesMut,
@@ -44,13 +44,13 @@ impl FrameSender {
         stream: quinn::SendStream,
         counters: Arc<Counters>,
         link: Arc<Link>,
-        precedence: Arc<Precedence>,
+        turns: Arc<Turns>,
     ) -> Self {
         Self {
             stream,
             counters,
             link,
-            precedence,
+            turns,
             is_urgent: AtomicBool::new(false),
             is_metered: true,
             scratch: BytesMut::new(),
@@ -215,7 +215,7 @@ impl FrameSender {
     async fn write_out(&mut self) -> Result<(), FrameError> {
         self.interrupted = true;
         let up = &self.link.up;
-        let turn = (&*self.precedence, self.is_urgent.load(Ordering::Relaxed));
+        let turn = (&*self.turns, self.is_urgent.load(Ordering::Relaxed));
         if up.has_rate() {
             for chunk in &mut self.chunks {
                 while !chunk.is_empty() {
@@ -279,13 +279,13 @@ impl FrameSender {
 /// Writes all of the chunks. The patience begins anew each time that the peer has taken some of them.
 async fn write(
     stream: &mut quinn::SendStream,
-    (precedence, is_urgent): (&Precedence, bool),
+    (turns, is_urgent): (&Turns, bool),
     patience: Option<Duration>,
     mut chunks: &mut [Bytes],
 ) -> Result<(), FrameError> {
     while !chunks.is_empty() {
         let not_taken = |within| FrameError::NotTaken { within };
-        let writing = precedence.write(is_urgent, stream.write_chunks(chunks));
+        let writing = turns.write(is_urgent, stream.write_chunks(chunks));
         let written = patient(patience, writing, not_taken).await?;
         chunks = &mut chunks[written.chunks..];
     }

@@ -30,8 +30,10 @@ use crate::local::one_datagram;
 use crate::local::runtime_thread::RuntimeThread;
 use crate::pacing::Link;
 use crate::quic_config;
+use crate::resets::ResetKeys;
 
-/// Connections that one peer may have open on its socket.
+/// Connections that one peer may have open on its socket. It needs one, whatever the plan. The others are for those
+/// that it has replaced and that are still closing.
 const CONNECTIONS_MAX: usize = 16;
 /// How long a peer socket waits for its first connection. The peer has been asked to come again at once.
 const FIRST_WITHIN: Duration = Duration::from_secs(1);
@@ -46,6 +48,7 @@ pub(crate) struct Template {
     /// The endpoint's own socket.
     pub(crate) socket: UdpSocket,
     pub(crate) config: EndpointConfig,
+    pub(crate) keys: ResetKeys,
     pub(crate) server: ServerConfig,
     pub(crate) limits: Limits,
     pub(crate) link: Arc<Link>,
@@ -148,7 +151,8 @@ impl Template {
     fn open(&self, peer: SocketAddr, own: SocketAddr, sockets: &Arc<PeerSockets>) -> io::Result<PeerSocket> {
         let socket = quic_config::connected(&self.socket, own, peer, &self.limits)?;
         let beside = socket.try_clone()?;
-        let (config, server, sockets) = (self.config.clone(), self.server.clone(), Arc::downgrade(sockets));
+        let config = self.keys.configure(self.config.clone());
+        let (server, sockets) = (self.server.clone(), Arc::downgrade(sockets));
         let (endpoint, aside) = RuntimeThread::start("peer socket", move || async move {
             let runtime = Arc::new(TokioRuntime);
             let socket = one_datagram::of_one(&*runtime, socket, peer)?;

@@ -1,6 +1,7 @@
 //! Real quinn, real TLS and real frames over a network in memory, in virtual time: one seed, one course.
 #![allow(clippy::unwrap_used, reason = "what fails in a helper fails the test")]
 
+mod congestion;
 mod exchange;
 mod network;
 mod pacing;
@@ -46,6 +47,7 @@ fn bad(seed: u64) -> Conditions {
         held_back: Duration::from_millis(4),
         delay: (Duration::from_millis(3), Duration::from_millis(6)),
         cuts: cuts.to_vec(),
+        bottleneck: None,
     }
 }
 

@@ -35,6 +35,30 @@ pub(crate) struct Conditions {
     pub(crate) delay: (Duration, Duration),
     /// When nothing passes: from, to, since the beginning.
     pub(crate) cuts: Vec<(Duration, Duration)>,
+    pub(crate) bottleneck: Option<Bottleneck>,
+}
+
+/// An Ethernet link that all datagrams to port 1 share, and another for those from it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Bottleneck {
+    pub(crate) bits_per_s: f64,
+    /// A datagram that would wait longer than this is dropped.
+    pub(crate) queue: Duration,
+}
+
+impl Bottleneck {
+    const PAYLOAD_MAX: usize = 1472;
+    const HEADERS: usize = 28;
+
+    /// Returns how long a datagram takes to pass, unless it is dropped. The link is busy until `free_at`.
+    fn pass(self, bytes: usize, now: Instant, free_at: &mut Instant) -> Option<Duration> {
+        if bytes > Self::PAYLOAD_MAX || *free_at > now + self.queue {
+            return None;
+        }
+        let sending = Duration::from_secs_f64(8.0 * (bytes + Self::HEADERS) as f64 / self.bits_per_s);
+        *free_at = now.max(*free_at) + sending;
+        Some(*free_at - now)
+    }
 }
 
 impl Conditions {
@@ -47,6 +71,7 @@ impl Conditions {
             held_back: Duration::ZERO,
             delay: (delay, delay),
             cuts: Vec::new(),
+            bottleneck: None,
         }
     }
 }
@@ -89,6 +114,8 @@ struct State {
     posted: u64,
     sent: Vec<Sent>,
     overtaken: u64,
+    /// When the bottleneck is free again, by whether it leads to port 1.
+    free_at: BTreeMap<bool, Instant>,
 }
 
 struct Link {
@@ -162,17 +189,21 @@ impl Network {
         let conditions = &self.conditions;
         let (from, to, bytes) = (datagram.from.port(), datagram.to.port(), datagram.bytes.len());
         let mut state = self.state();
+        let queued = conditions.bottleneck.map_or(Some(Duration::ZERO), |bottleneck| {
+            bottleneck.pass(bytes, now, state.free_at.entry(to == 1).or_insert(now))
+        });
         let link = state.links.entry((datagram.from, datagram.to)).or_insert_with(|| {
             let link = u64::from(from) << 16 | u64::from(to);
             Link { rng: Rng::new(self.seed, Purpose::Link { link }), last: now, held_until: None }
         });
         let draw: [f64; 4] = std::array::from_fn(|_| link.rng.unit());
         let (least, most) = conditions.delay;
-        let mut due = (now + least + (most - least).mul_f64(draw[3])).max(link.last);
+        let mut due =
+            (now + queued.unwrap_or_default() + least + (most - least).mul_f64(draw[3])).max(link.last);
         let mut overtakes = false;
         let fate = if self.is_cut(now) {
             Fate::Cut
-        } else if draw[0] < conditions.loss {
+        } else if draw[0] < conditions.loss || queued.is_none() {
             Fate::Lost
         } else if draw[1] < conditions.reordering {
             due += conditions.held_back;

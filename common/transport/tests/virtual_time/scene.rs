@@ -32,13 +32,16 @@ pub(crate) fn address(role: Role) -> SocketAddr {
         Role::Worker(WorkerId(number)) => 100 + number as u16,
         _ => 1,
     };
-    ([10, 0, 0, 1], port).into()
+    ([192, 0, 2, 1], port).into()
 }
 
 /// An endpoint on the network that draws every random number of its own, apart from those of TLS, by the
 /// seed.
 pub(crate) fn endpoint(network: &Arc<Network>, seed: u64, role: Role) -> Endpoint {
-    let limits = Limits::default();
+    endpoint_with(network, seed, role, Limits::default())
+}
+
+pub(crate) fn endpoint_with(network: &Arc<Network>, seed: u64, role: Role, limits: Limits) -> Endpoint {
     let address = address(role);
     let stream =
         move |use_: u64| Rng::new(seed, Purpose::Link { link: u64::from(address.port()) << 32 | use_ });

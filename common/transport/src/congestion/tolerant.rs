@@ -1,0 +1,145 @@
+//! Keeps CUBIC from slowing down for random packet loss.
+//!
+//! CUBIC reduces its window for every loss, so 0.1% of random loss limits it to a few Mbit/s on a long path. This
+//! controller changes two things, and on a congested path it still behaves as CUBIC does:
+//!
+//! - Like TCP Veno (Fu and Liew 2003), it passes a loss on only if there is another sign of congestion: a queue on the
+//!   path, or more loss than chance explains.
+//! - Like Compound TCP (Tan et al. 2006), it adds a second window, which grows quickly while there is almost no queue,
+//!   and is given back as soon as there is one.
+
+use std::any::Any;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
+use quinn_proto::RttEstimator;
+
+/// The queueing delay from which a loss counts, as a fraction of the round-trip time without a queue. CUBIC reduces
+/// its window to 0.7, which then still fills the path.
+const QUEUE_MAX: f64 = 1.0 / 0.7 - 1.0;
+/// The lower limit of that fraction, for paths with short buffers. Less cannot be told apart from jitter.
+const QUEUE_MIN: f64 = 1.0 / 16.0;
+/// The fraction of packets that may be lost at random.
+const RANDOM_LOSS_MAX: f64 = 0.02;
+/// The second window changes by one byte for this many that are acknowledged.
+const EXTRA_DIVISOR: u64 = 8;
+
+pub(super) struct Factory(pub(super) Arc<CubicConfig>);
+
+impl ControllerFactory for Factory {
+    fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
+        let rounds = Default::default();
+        let path = PathState {
+            mtu,
+            queue: 0.0,
+            longest_queue: 0.0,
+            has_overflowed: false,
+            round_began: now,
+            rounds,
+        };
+        Box::new(Tolerant { cubic: Arc::clone(&self.0).build(now, mtu), extra: 0, path })
+    }
+}
+
+struct Tolerant {
+    cubic: Box<dyn Controller>,
+    /// The second window, in bytes.
+    extra: u64,
+    path: PathState,
+}
+
+/// The signs of congestion on a path.
+#[derive(Clone, Copy)]
+struct PathState {
+    mtu: u16,
+    /// The current and the longest queueing delay, as fractions of the round-trip time without a queue.
+    queue: f64,
+    longest_queue: f64,
+    /// Whether a buffer has been full, so that `longest_queue` is its size.
+    has_overflowed: bool,
+    round_began: Instant,
+    /// The current round trip, and the one before.
+    rounds: [Round; 2],
+}
+
+/// The bytes whose fate became known in one round trip.
+#[derive(Clone, Copy, Default)]
+struct Round {
+    acknowledged: u64,
+    lost: u64,
+}
+
+impl PathState {
+    fn acknowledged(&mut self, now: Instant, sent: Instant, bytes: u64, rtt: &RttEstimator) {
+        if sent > self.round_began {
+            (self.round_began, self.rounds) = (now, [Round::default(), self.rounds[0]]);
+        }
+        self.rounds[0].acknowledged += bytes;
+        self.queue = rtt.get().div_duration_f64(rtt.min().max(Duration::from_micros(1))) - 1.0;
+        self.longest_queue = self.longest_queue.max(self.queue);
+    }
+
+    /// Records a loss, and returns whether there are more than chance explains.
+    fn lost(&mut self, bytes: u64, window: u64) -> bool {
+        self.rounds[0].lost += bytes;
+        let packets = |bytes: u64| bytes as f64 / f64::from(self.mtu);
+        let lost = packets(self.rounds.iter().map(|round| round.lost).sum());
+        let sent = self.rounds.iter().map(|round| round.acknowledged + round.lost).sum::<u64>();
+        let by_chance = RANDOM_LOSS_MAX * packets(sent.max(window));
+        // The number of random losses has a Poisson distribution, and this is three standard deviations above its mean.
+        let is_overflow = lost > by_chance + 3.0 * by_chance.sqrt();
+        self.has_overflowed |= is_overflow;
+        is_overflow
+    }
+
+    /// The queueing delay that is a sign of congestion. A short buffer must count too, or other flows through it would
+    /// starve.
+    fn queue_limit(&self) -> f64 {
+        if self.has_overflowed { (0.75 * self.longest_queue).clamp(QUEUE_MIN, QUEUE_MAX) } else { QUEUE_MAX }
+    }
+}
+
+impl Controller for Tolerant {
+    fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
+        self.path.acknowledged(now, sent, bytes, rtt);
+        self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
+        if self.path.queue > self.path.queue_limit() / 2.0 {
+            self.extra = self.extra.saturating_sub(bytes / EXTRA_DIVISOR);
+        } else if !app_limited {
+            self.extra += bytes / EXTRA_DIVISOR;
+        }
+    }
+
+    fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
+        // An event without a loss is an explicit congestion notification from a router.
+        let is_certain = self.path.lost(lost_bytes, self.window()) || is_persistent || lost_bytes == 0;
+        if is_certain {
+            self.extra = if is_persistent { 0 } else { self.extra / 2 };
+        }
+        if is_certain || self.path.queue > self.path.queue_limit() {
+            self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);
+        }
+    }
+
+    fn on_mtu_update(&mut self, mtu: u16) {
+        self.path.mtu = mtu;
+        self.cubic.on_mtu_update(mtu);
+    }
+
+    fn window(&self) -> u64 {
+        self.cubic.window() + self.extra
+    }
+
+    fn initial_window(&self) -> u64 {
+        self.cubic.initial_window()
+    }
+
+    fn clone_box(&self) -> Box<dyn Controller> {
+        Box::new(Self { cubic: self.cubic.clone_box(), ..*self })
+    }
+
+    fn into_any(self: Box<Self>) -> Box<dyn Any> {
+        self
+    }
+}

@@ -1,0 +1,91 @@
+//! Puts the bytes of a stream in order.
+//!
+//! Quinn closes a connection if one stream has more than 1,024 gaps in its buffer. On a long, fast path a single burst
+//! of loss leaves more than that. So bytes from other nodes are taken from quinn as they arrive, and are ordered here.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::error::FrameError;
+
+/// The most bytes that may wait for a gap to be filled, which is 14 round trips of 150 ms at 1 Gbit/s. Flow control
+/// does not limit them, since quinn considers them read.
+const EARLY_BYTES_MAX: usize = 256 << 20;
+/// Each chunk counts as at least a packet, whose memory it holds.
+const CHUNK_BYTES_MIN: usize = 1200;
+
+/// A stream whose bytes are read in order.
+#[derive(Debug)]
+pub(crate) struct OrderedStream {
+    stream: quinn::RecvStream,
+    /// `None` if quinn orders the bytes, as it does for the few, large packets within a node.
+    reassembly: Option<Reassembly>,
+}
+
+impl OrderedStream {
+    pub(crate) fn new(stream: quinn::RecvStream, is_local: bool) -> Self {
+        Self { stream, reassembly: (!is_local).then(Reassembly::default) }
+    }
+
+    /// The next bytes, or none at the end of the stream. The future may be dropped without losing any.
+    pub(super) async fn next(&mut self) -> Result<Bytes, FrameError> {
+        loop {
+            if let Some(bytes) = self.reassembly.as_mut().and_then(Reassembly::pop) {
+                return Ok(bytes);
+            }
+            let chunk = self.stream.read_chunk(usize::MAX, self.reassembly.is_none()).await?;
+            match (chunk, &mut self.reassembly) {
+                (Some(chunk), Some(reassembly)) => reassembly.insert(chunk.offset, chunk.bytes)?,
+                (chunk, _) => return Ok(chunk.map(|chunk| chunk.bytes).unwrap_or_default()),
+            }
+        }
+    }
+}
+
+/// Orders chunks that do not overlap.
+#[derive(Debug, Default)]
+struct Reassembly {
+    /// The offset of the next chunk to return.
+    next: u64,
+    chunks: BTreeMap<u64, Bytes>,
+    held_bytes: usize,
+}
+
+impl Reassembly {
+    fn insert(&mut self, offset: u64, bytes: Bytes) -> Result<(), FrameError> {
+        self.held_bytes += bytes.len().max(CHUNK_BYTES_MIN);
+        self.chunks.insert(offset, bytes);
+        if self.held_bytes > EARLY_BYTES_MAX {
+            return Err(FrameError::GapNotFilled { limit: EARLY_BYTES_MAX });
+        }
+        Ok(())
+    }
+
+    fn pop(&mut self) -> Option<Bytes> {
+        let bytes = self.chunks.first_entry().filter(|first| *first.key() == self.next)?.remove();
+        self.next += bytes.len() as u64;
+        self.held_bytes -= bytes.len().max(CHUNK_BYTES_MIN);
+        Some(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chunks_come_out_in_order_and_a_gap_cannot_hold_unlimited_memory() {
+        let mut reassembly = Reassembly::default();
+        let mut insert = |offset, text: &'static str| {
+            reassembly.insert(offset, text.into()).unwrap();
+            String::from_utf8(std::iter::from_fn(|| reassembly.pop()).flatten().collect()).unwrap()
+        };
+        assert_eq!(
+            [insert(5, "f"), insert(2, "cd"), insert(0, "ab"), insert(4, "e")],
+            ["", "", "abcd", "ef"]
+        );
+        let fitting = (7..).take_while(|&offset| reassembly.insert(offset, "x".into()).is_ok()).count();
+        assert_eq!(fitting, EARLY_BYTES_MAX / CHUNK_BYTES_MIN);
+    }
+}
