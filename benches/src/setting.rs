@@ -36,6 +36,7 @@ pub fn plan(model: &str, workers: u32, pushes: u64) -> anyhow::Result<Plan> {
         mode: Mode::Async { scaling: StalenessScaling::None, compensation: None, in_flight: 1 },
         cluster: Cluster {
             servers: 1,
+            dedicated: false,
             shards_per_server: 1,
             replicas: 0,
             workers,

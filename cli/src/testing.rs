@@ -20,6 +20,7 @@ pub(crate) fn plan_of_model(model: &str, servers: u32, shards_per_server: u32) -
         mode: Mode::Sync { backup: 0 },
         cluster: Cluster {
             servers,
+            dedicated: false,
             shards_per_server,
             replicas: 0,
             workers: 2,

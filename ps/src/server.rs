@@ -13,7 +13,7 @@ use windlass_common::ids::ServerId;
 use windlass_common::plan::Plan;
 use windlass_common::wire::Stop;
 use windlass_process::{Failure, OrExit};
-use windlass_transport::{Endpoint, Identity, Role};
+use windlass_transport::{CongestionControl, Endpoint, Identity, Limits, Role};
 
 use crate::connections::flow_control::limits;
 use crate::run::coordinator_server::{self, CoordinatorOptions};
@@ -86,7 +86,9 @@ pub async fn serve_within(
     ready: impl FnOnce(SocketAddr),
     interrupted: impl Future<Output = ()> + Send,
 ) -> Result<(), Failure> {
-    let endpoint = Endpoint::bind(options.listen, &options.identity, &limits()).or_exit(Exit::Network)?;
+    let congestion_control = CongestionControl::from_environment().or_exit(Exit::Usage)?;
+    let limits = Limits { congestion_control, ..limits() };
+    let endpoint = Endpoint::bind(options.listen, &options.identity, &limits).or_exit(Exit::Network)?;
     let address = endpoint.local_address().or_exit(Exit::Network)?;
     ready(address);
     serve_at(endpoint, address, options, silence, Box::pin(interrupted)).await

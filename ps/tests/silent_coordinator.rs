@@ -31,6 +31,7 @@ fn plan() -> Plan {
         mode: Mode::Async { scaling: StalenessScaling::None, compensation: None, in_flight: 1 },
         cluster: Cluster {
             servers: 2,
+            dedicated: false,
             shards_per_server: 1,
             replicas: 0,
             workers: 1,

@@ -233,9 +233,9 @@ impl Client {
         u64::from(self.plan.cluster.shards()) * windlass_common::placement::BLOCK
     }
 
-    /// The most calls that groups may have in progress. Half of the streams remain for pushes and for closing.
+    /// The most calls that groups may have in progress.
     fn concurrent_calls_max(&self) -> u32 {
-        wire::STREAMS_MAX / 2 / self.plan.cluster.shards_per_server
+        self.plan.cluster.concurrent_calls_max()
     }
 
     /// Reports an optimizer step of a rank that averages its gradients in a group. Only one rank's steps count.

@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 use windlass_common::duration;
-use windlass_common::plan::{Checkpoints, Every};
+use windlass_common::plan::{Checkpoints, Every, SERVERS_MAX};
+use windlass_transport::CongestionControl;
 
 use super::training::TrainingFlags;
 use super::values;
@@ -117,6 +118,19 @@ pub(crate) struct JoinFlags {
     /// node's files. Rank 0 also needs observer.pem.
     #[arg(long, value_name = "PATH", help_heading = "Nodes", requires = "coordinator")]
     pub(crate) identity: Vec<PathBuf>,
+    /// Make the last N ranks servers without a worker
+    ///
+    /// Each worker then sends and receives one copy of the model per step, however many workers there are.
+    /// --workers does not count these ranks. Rank 0 still coordinates the run, as server 0.
+    #[arg(long, value_name = "N", help_heading = "Nodes", conflicts_with_all = ["servers", "plan"],
+          value_parser = clap::value_parser!(u32).range(1..i64::from(SERVERS_MAX)))]
+    pub(crate) server_nodes: Option<u32>,
+    /// How this node paces what it sends to others: tolerant, cubic or bbr [default: tolerant]
+    ///
+    /// tolerant is CUBIC that does not slow down for random packet loss. bbr is experimental, and starves other
+    /// traffic on the link. This flag overrides WINDLASS_CONGESTION_CONTROL.
+    #[arg(long, value_name = "NAME", help_heading = "Nodes")]
+    pub(crate) congestion_control: Option<CongestionControl>,
     #[command(flatten)]
     pub(crate) train: TrainFlags,
 }

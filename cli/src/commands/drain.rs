@@ -67,8 +67,10 @@ async fn drain(run: &str, address: &RunAddress, server: ServerId) -> Outcome<Str
                 )
                 .with_hint("start the run with `--replicas 1`"));
             }
-            if !status.placement.iter().any(|shard| shard.primary == server || shard.standby == Some(server))
-            {
+            let is_used =
+                status.placement.iter().any(|shard| shard.primary == server || shard.standby == Some(server));
+            // Server 0 is needed even without shards, and rejects the request.
+            if !is_used && server.0 != 0 {
                 let warning = match status.placement.iter().filter(|shard| shard.standby.is_none()).count() {
                     0 => String::new(),
                     count => {

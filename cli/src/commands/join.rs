@@ -3,10 +3,13 @@
 use std::path::Path;
 use std::time::SystemTime;
 
+use windlass_common::exit::Exit;
+use windlass_transport::CongestionControl;
+
 use super::train;
 use crate::args::{Given, JoinFlags};
 use crate::config::RunConfig;
-use crate::error::{Failure, Outcome};
+use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::dataset::is_built_in;
 use crate::launcher::rendezvous::{Node, Rank, Rendezvous, shared};
 use crate::launcher::signals::Interrupts;
@@ -22,14 +25,16 @@ pub(super) async fn run(flags: &JoinFlags, given: Given, started: SystemTime) ->
     }
     let mut interrupts = Interrupts::listen()?;
     let config = RunConfig::new(&flags.train.source, given)?.with_init_from(flags.train.init_from.clone());
-    let rank = Rank::find(
-        |name| std::env::var(name).ok(),
-        config.specified_workers(),
-        config.specified_workers_max(),
-    )?;
+    let config = config.with_server_nodes(flags.server_nodes.unwrap_or(0));
+    let server_nodes = config.server_nodes();
+    let [size, size_max] = [config.specified_workers(), config.specified_workers_max()]
+        .map(|workers| workers.map(|workers| workers.saturating_add(server_nodes)));
+    let rank = Rank::find(|name| std::env::var(name).ok(), size, size_max)?;
     let config = config.with_ranks(rank.size)?;
     let rendezvous = Rendezvous::new(flags.coordinator.as_deref(), &flags.identity, flags.host.as_deref())?;
-    let (node, run) = (Node { rendezvous, rank }, flags.run.as_path());
+    let congestion_control =
+        flags.congestion_control.map_or_else(CongestionControl::from_environment, Ok).or_exit(Exit::Usage)?;
+    let (node, run) = (Node { rendezvous, rank, server_nodes, congestion_control }, flags.run.as_path());
     if run.join(MODEL_FILE).exists() {
         return report_complete(&config, run, &node);
     }

@@ -156,6 +156,7 @@ impl RunConfig {
         let flags = &self.settings.cluster;
         Cluster {
             servers,
+            dedicated: self.server_nodes() > 0,
             shards_per_server: flags.shards_per_server,
             replicas: flags.replicas,
             workers: flags.workers,

@@ -130,8 +130,9 @@ impl RunConfig {
             }
         }
         let (has, flags, cluster) = (|flag| self.given.has(flag), &self.settings.cluster, &mut plan.cluster);
-        cluster.servers =
-            self.specified_servers().unwrap_or(cluster.servers.min(self.ranks.unwrap_or(u32::MAX)));
+        let servers = cluster.shard_servers().min(self.ranks.unwrap_or(u32::MAX));
+        (cluster.servers, cluster.dedicated) =
+            (self.specified_servers().unwrap_or(servers), self.server_nodes() > 0);
         set(has("shards-per-server"), &mut cluster.shards_per_server, flags.shards_per_server);
         set(has("replicas"), &mut cluster.replicas, flags.replicas);
         set(has("join-timeout"), &mut cluster.join_deadline_s, flags.join_timeout);

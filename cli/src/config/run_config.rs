@@ -82,8 +82,10 @@ pub(crate) struct RunConfig {
     pub(crate) stored_plan: Option<Plan>,
     /// The model of `--init-from`.
     pub(crate) init_from: Option<PathBuf>,
-    /// The number of ranks under `windlass join`.
+    /// The number of ranks with a worker under `windlass join`.
     pub(super) ranks: Option<u32>,
+    /// The value of `--server-nodes`, or 0.
+    server_nodes: u32,
     /// How often to evaluate in modes without rounds, unless `--evaluate-every` is given.
     pub(super) evaluations_per_epoch: u64,
     /// In a comparison, this replaces the length and the evaluation interval in `settings`.
@@ -150,6 +152,7 @@ impl RunConfig {
             stored_plan: None,
             init_from: None,
             ranks: None,
+            server_nodes: 0,
             evaluations_per_epoch: 1,
             budget: None,
             client_updates: None,
@@ -159,6 +162,17 @@ impl RunConfig {
     /// Starts the run from the parameters of this model.
     pub(crate) fn with_init_from(self, init_from: Option<PathBuf>) -> Self {
         Self { init_from, ..self }
+    }
+
+    /// Puts the shards on this many nodes without a worker, or beside the workers if it is 0.
+    pub(crate) fn with_server_nodes(self, server_nodes: u32) -> Self {
+        Self { server_nodes, ..self }
+    }
+
+    /// The number of nodes without a worker that `--server-nodes` or `--plan` specifies, or 0.
+    pub(crate) fn server_nodes(&self) -> u32 {
+        let planned = self.stored_plan.as_ref().map(|plan| plan.cluster).filter(|cluster| cluster.dedicated);
+        planned.map_or(self.server_nodes, |cluster| cluster.shard_servers())
     }
 
     /// The number of workers, if `--workers` or `--plan` specifies it.
@@ -173,23 +187,35 @@ impl RunConfig {
         planned.or(self.settings.cluster.workers_max)
     }
 
-    /// The number of servers, if `--servers` or `--plan` specifies it.
+    /// The number of servers, if `--servers`, `--server-nodes` or `--plan` specifies it.
     pub(crate) fn specified_servers(&self) -> Option<u32> {
-        self.stored_plan.as_ref().map(|plan| plan.cluster.servers).or(self.settings.cluster.servers)
+        let with_coordinator = (self.server_nodes > 0).then_some(self.server_nodes + 1);
+        self.stored_plan
+            .as_ref()
+            .map(|plan| plan.cluster.servers)
+            .or(with_coordinator)
+            .or(self.settings.cluster.servers)
     }
 
-    /// Spreads the run over this many ranks, each with one worker and at most one server.
+    /// Spreads the run over this many ranks, each with at most one worker and at most one server.
     ///
     /// # Errors
-    /// If more servers are specified than there are ranks.
+    /// If more servers are specified than there are ranks, or no rank is left for a worker.
     pub(crate) fn with_ranks(mut self, ranks: u32) -> Outcome<Self> {
+        let server_nodes = self.server_nodes();
+        if server_nodes >= ranks {
+            return Err(Failure::usage(format!(
+                "`--server-nodes {server_nodes}` leaves none of the {ranks} ranks for a worker"
+            ))
+            .with_hint("start one rank for each worker and one for each server node"));
+        }
         if let Some(servers) = self.specified_servers().filter(|&servers| servers > ranks) {
             return Err(Failure::usage(format!("the run has {servers} servers but only {ranks} ranks"))
                 .with_hint(format!(
                     "each rank hosts at most one server, so use `--servers {ranks}` or fewer"
                 )));
         }
-        (self.ranks, self.settings.cluster.workers) = (Some(ranks), ranks);
+        (self.ranks, self.settings.cluster.workers) = (Some(ranks - server_nodes), ranks - server_nodes);
         Ok(self)
     }
 

@@ -82,6 +82,7 @@ impl RunConfig {
         let shards = default.saturating_mul(cluster.shards_per_server);
         let can_split =
             || Layout::new(variables.to_vec()).is_ok_and(|layout| Placement::new(&layout, shards).is_ok());
-        cluster.servers.unwrap_or_else(|| if cluster.replicas > 0 || can_split() { default } else { 1 })
+        self.specified_servers()
+            .unwrap_or_else(|| if cluster.replicas > 0 || can_split() { default } else { 1 })
     }
 }

@@ -111,6 +111,8 @@ pub(super) fn workers(
             steps_per_s: per_second(pushes),
             bytes_up: Some(worker.bytes_up),
             bytes_down: Some(worker.bytes_down),
+            round_trip_s: worker.round_trip_us.map(seconds),
+            packet_loss: worker.packet_loss.map(f64::from),
             bytes_per_s: per_second(bytes),
             idle_share: (times.pushes > 0).then(|| 1.0 - times.compute_s / times.total_s()),
             clients: Some(worker.clients),

@@ -32,7 +32,7 @@ const SUMMARY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long rank 0 may take to write the final model. If it dies in that time, no other rank notices.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Starts this rank's worker, and its server if it has one, and restarts them until the run ends.
+/// Starts this rank's worker, its server or both, and restarts them until the run ends.
 ///
 /// # Errors
 /// If the flags are invalid, this rank or the run fails, or on an interruption.
@@ -84,11 +84,11 @@ async fn set_up(
 ) -> Outcome<Processes> {
     let programs = Programs::find(config.workload.program())?;
     // Rank 0 makes the same checks. If they fail, there is no run to wait for.
-    let mut plan = expected_plan(config, directory, interrupts).await?;
+    let mut plan = expected_plan(config, directory, node, interrupts).await?;
     if node.shares_directory() {
         let within = Duration::from_secs(options.connect_timeout_s);
         tokio::select! {
-            ready = shared::wait_for_identity(directory, &node.rank, within) => ready?,
+            ready = shared::wait_for_identity(directory, &node.rank, node.main_role(), within) => ready?,
             failure = shared::wait_for_failure(directory, node.rank.launch_id.as_deref()) => return Err(failure),
             () = interrupts.next() => return Err(interrupted()),
         }
@@ -97,7 +97,7 @@ async fn set_up(
         remark(&format!("the logs of this node are in {}:{}", hostname(), directory.join(LOGS).display()));
     }
     let mut script = None;
-    if let Some(command) = config.workload.script() {
+    if let (Some(command), Some(_)) = (config.workload.script(), node.worker()) {
         let workers =
             script.insert(ScriptWorkers::new(command, &plan, directory, ScriptOptions::new(options))?);
         // Without the plan, only the size of the model tells whether this rank hosts a server.
@@ -107,18 +107,25 @@ async fn set_up(
         }
     }
     let mut spec = node.spec(directory, plan.cluster.servers)?;
-    spec.data = config.data_path()?;
+    if node.worker().is_some() {
+        spec.data = config.data_path()?;
+    }
     Processes::new(spec, directory, programs, script, None, options)
 }
 
 /// The plan as far as this rank can work it out alone.
-async fn expected_plan(config: &RunConfig, directory: &Path, interrupts: &mut Interrupts) -> Outcome<Plan> {
+async fn expected_plan(
+    config: &RunConfig,
+    directory: &Path,
+    node: &Node,
+    interrupts: &mut Interrupts,
+) -> Outcome<Plan> {
     let file = directory.join(PLAN_FILE);
     if file.exists() {
         return config.resumed_draft(&read_plan(&file)?);
     }
-    // Only rank 0 needs to have the file of `--init-from`.
-    if config.workload.script().is_some() || config.init_from.is_some() {
+    // Only rank 0 needs to have the file of `--init-from`, and only workers need the data.
+    if config.workload.script().is_some() || config.init_from.is_some() || node.worker().is_none() {
         return config.draft("run");
     }
     let config = config.clone();

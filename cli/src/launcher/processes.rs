@@ -16,7 +16,7 @@ use windlass_transport::{Identity, Role};
 use super::children::{Children, Exited, Program};
 use super::options::LaunchOptions;
 use super::programs::Programs;
-use super::rendezvous::{NodeSpec, host_and_port};
+use super::rendezvous::{Node, NodeSpec, host_and_port};
 use super::restarts::Restarts;
 use super::script::{Admission, Script, ScriptWorkers};
 use crate::error::{Failure, Outcome};
@@ -40,6 +40,8 @@ pub(super) struct Processes {
     programs: Programs,
     directory: PathBuf,
     connect_timeout_s: u64,
+    /// The variables that every process gets.
+    environment: Vec<(OsString, OsString)>,
     /// Where checkpoints are stored, if not in the run directory.
     checkpoints: Option<String>,
     /// The address of server 0, once it listens.
@@ -72,6 +74,7 @@ impl Processes {
             programs,
             directory: directory.to_owned(),
             connect_timeout_s: options.connect_timeout_s,
+            environment: options.node.iter().flat_map(Node::environment).collect(),
             checkpoints,
             coordinator_address: None,
             first_lines: BTreeMap::new(),
@@ -248,7 +251,7 @@ impl Processes {
         Ok(Program {
             file: file.clone(),
             arguments,
-            environment: environment.collect(),
+            environment: environment.chain(self.environment.clone()).collect(),
             echoes_output: false,
         })
     }

@@ -303,7 +303,7 @@ impl List {
 
     fn cluster(&mut self, cluster: &Cluster, summary: &Summary) {
         self.add("workers", cluster.workers);
-        self.add("servers", cluster.servers);
+        self.add(if cluster.dedicated { "server-nodes" } else { "servers" }, cluster.shard_servers());
         self.add_unless("shards-per-server", cluster.shards_per_server, 1);
         self.add_unless("replicas", cluster.replicas, 0);
         let machine = summary.launcher.machine.as_ref();
@@ -326,6 +326,7 @@ impl List {
     fn operations(&mut self, cluster: &Cluster, &Checkpoints { every, keep }: &Checkpoints, log: LogKeeps) {
         let &Cluster {
             servers: _,
+            dedicated: _,
             shards_per_server: _,
             replicas: _,
             workers: _,

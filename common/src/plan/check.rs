@@ -26,7 +26,7 @@ impl Plan {
         let (cluster, training) = (&self.cluster, &self.training);
         self.codecs.check()?;
         whole("--seed", self.seed, 0, i64::MAX as u64)?;
-        whole("--servers", cluster.servers.into(), 1, SERVERS_MAX.into())?;
+        whole("--servers", cluster.servers.into(), 1 + u64::from(cluster.dedicated), SERVERS_MAX.into())?;
         whole("--shards-per-server", cluster.shards_per_server.into(), 1, SHARDS_PER_SERVER_MAX.into())?;
         whole("--workers", cluster.workers.into(), 1, WORKERS_MAX.into())?;
         whole("--join-timeout", cluster.join_deadline_s, 1, 86_400)?;
@@ -105,7 +105,7 @@ impl Plan {
     /// Checks that the pushes that may be held for one step, the versions that are kept, and the residuals
     /// fit into a server's memory.
     fn check_memory(&self) -> Result<(), PlanError> {
-        let bytes = self.layout()?.total().saturating_mul(4) / u64::from(self.cluster.servers);
+        let bytes = self.layout()?.total().saturating_mul(4) / u64::from(self.cluster.shard_servers());
         let (residuals, most) = (self.residuals_max(), LEFT_OUT_BYTES_MAX / bytes.max(1));
         if residuals > most {
             return PlanError::range(
@@ -197,6 +197,9 @@ impl Plan {
         match (&self.mode, cluster.membership) {
             _ if cluster.replicas == 0 => Ok(()),
             _ if cluster.replicas > 1 => refused("use 0 or 1"),
+            _ if cluster.dedicated && cluster.shard_servers() < 2 => {
+                refused("a standby runs on another server, so use `--server-nodes 2` or more")
+            }
             _ if cluster.servers < 2 => {
                 refused("a standby runs on another server, so use `--servers 2` or more")
             }

@@ -12,6 +12,9 @@ use crate::wire::Replicas;
 pub struct Cluster {
     /// Parameter-server processes.
     pub servers: u32,
+    /// Whether server 0 only coordinates, so that all shards can be on nodes without a worker.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dedicated: bool,
     /// Shards, each with its thread, per server process.
     pub shards_per_server: u32,
     /// Copies of each shard, on other servers, that are kept equal to it: 0 or 1.
@@ -39,6 +42,9 @@ pub const LEASE_S: u64 = 10;
 /// The default of [`Cluster::stall_deadline_s`].
 pub const STALL_DEADLINE_S: u64 = 600;
 
+/// The fewest streams that a peer may open to a server.
+const STREAMS_MIN: u32 = 512;
+
 fn is_zero(number: &u32) -> bool {
     *number == 0
 }
@@ -52,28 +58,56 @@ fn stall_deadline_s() -> u64 {
 }
 
 impl Cluster {
+    /// The number of servers that own shards.
+    pub fn shard_servers(&self) -> u32 {
+        self.servers.saturating_sub(self.dedicated.into())
+    }
+
+    /// Whether this server may own shards or standbys.
+    pub fn may_own_shards(&self, server: ServerId) -> bool {
+        server.0 >= self.dedicated.into()
+    }
+
+    /// The most shards that one server can come to own. With standbys, it may take over those of all others.
+    fn shards_per_server_max(&self) -> u32 {
+        if self.replicas > 0 { self.shards() } else { self.shards_per_server }
+    }
+
+    /// The most streams from one peer to a server. Each shard needs one for pushes and one for each call in progress,
+    /// and as many again may be closing.
+    pub fn streams_max(&self) -> u32 {
+        self.shards_per_server_max().saturating_mul(4).max(STREAMS_MIN)
+    }
+
+    /// The most calls that a worker's groups may have in progress. Half of the streams remain for other uses.
+    pub fn concurrent_calls_max(&self) -> u32 {
+        self.streams_max() / 2 / self.shards_per_server_max()
+    }
+
     /// Number of shards over all servers.
     pub fn shards(&self) -> u32 {
-        self.servers.saturating_mul(self.shards_per_server)
+        self.shard_servers().saturating_mul(self.shards_per_server)
     }
 
     /// The server that owns a shard when a run begins.
     pub fn server_of(&self, shard: ShardId) -> ServerId {
-        ServerId(shard.0 / self.shards_per_server)
+        ServerId(u32::from(self.dedicated) + shard.0 / self.shards_per_server)
     }
 
     /// The shards that a server owns when a run begins, in order.
     pub fn shards_of(&self, server: ServerId) -> impl Iterator<Item = ShardId> + use<> {
-        let first = server.0 * self.shards_per_server;
-        (first..first + self.shards_per_server).map(ShardId)
+        let end = (server.0 + u32::from(!self.dedicated)) * self.shards_per_server;
+        (end.saturating_sub(self.shards_per_server)..end).map(ShardId)
     }
 
-    /// The replica placement when a run begins. The standby is on the server after the primary's.
+    /// The replica placement when a run begins. The standby is on the next server that owns shards.
     pub fn replica_placement(&self) -> Vec<Replicas> {
-        let replicas = |shard| {
-            let primary = self.server_of(shard);
-            let standby = (self.replicas > 0).then_some(ServerId((primary.0 + 1) % self.servers));
-            Replicas { primary, standby }
+        let replicas = |shard: ShardId| {
+            let next = ShardId((shard.0 + self.shards_per_server) % self.shards());
+            Replicas {
+                primary: self.server_of(shard),
+                standby: (self.replicas > 0).then(|| self.server_of(next)),
+            }
         };
         (0..self.shards()).map(ShardId).map(replicas).collect()
     }

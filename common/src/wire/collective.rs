@@ -22,9 +22,7 @@ pub const NOTE_BYTES_MAX: usize = 64 << 10;
 pub const TAG_BYTES_MAX: usize = 1024;
 /// Most chunks of one worker and group that a shard holds or has answered without an acknowledgment. This bounds
 /// a shard's memory, whatever the length of a call.
-pub const WINDOW_MAX: usize = 8;
-/// Most streams from one worker to one server. Each shard needs one for pushes, and one for each call in progress.
-pub const STREAMS_MAX: u32 = 512;
+pub const WINDOW_MAX: u32 = 64;
 /// Positive weights lie in this range, so that their sum is a normal f32.
 pub const WEIGHT_RANGE: std::ops::RangeInclusive<f64> = 1e-30..=1e30;
 
@@ -145,6 +143,8 @@ pub struct Chunk {
     pub index: u32,
     /// The worker has this shard's answers to all chunks before this index, so the shard may free them.
     pub answered_below: u32,
+    /// The most chunks that the worker has in flight to this shard, up to [`WINDOW_MAX`].
+    pub window: u32,
     /// The weight in the mean. With 0 the chunk carries no elements.
     pub weight: f64,
     /// False if an element of the whole call is not finite. Then the chunk carries no elements.
@@ -207,6 +207,8 @@ impl Chunk {
             format!("the tag has {} bytes, over the limit of {TAG_BYTES_MAX}", tag.len())
         } else if self.weight != 0.0 && !WEIGHT_RANGE.contains(&self.weight) {
             format!("the weight is {}, but it must be 0 or from 1e-30 to 1e30", self.weight)
+        } else if self.window > WINDOW_MAX {
+            format!("the window has {} chunks, over the limit of {WINDOW_MAX}", self.window)
         } else if self.segments.len() > SEGMENTS_MAX
             || self.elements() > CHUNK_ELEMENTS_MAX.into()
             || self.opaque.bytes > CHUNK_BYTES_MAX

@@ -10,7 +10,7 @@ use super::profile::Profile;
 use super::reject::Reject;
 use super::replica::{LogEntry, Replicas};
 use super::script::{Answer, PublicationId, Question, StageInfo, WorkCounts};
-use super::status::Status;
+use super::status::{Status, Traffic};
 use crate::codec::Codec;
 use crate::exit::FailureKind;
 use crate::ids::{
@@ -63,17 +63,10 @@ pub enum Body {
     WatchProfiles,
     /// The sums over an owner's features that [`Body::DescribeData`] asks for.
     DataMoments(Moments),
-    /// A worker is alive, is at this step, has made so many by itself between pushes, and has exchanged this many
-    /// bytes with all servers. Sent four times in each lease, at least every 2 s, and in answer to
+    /// A worker is alive, is at this step, has made so many by itself between pushes, and has measured this
+    /// traffic. Sent four times in each lease, at least every 2 s, and in answer to
     /// [`Body::Sample`]. `overruns` covers the emulated steps since the previous heartbeat.
-    Heartbeat {
-        step: Step,
-        local_steps: u64,
-        bytes_up: u64,
-        bytes_down: u64,
-        profile: Box<Profile>,
-        overruns: Overruns,
-    },
+    Heartbeat { step: Step, local_steps: u64, traffic: Traffic, profile: Box<Profile>, overruns: Overruns },
     /// What the script of a worker measures: numbers by name. Later ones replace those of the same name.
     Metrics { metrics: Vec<(String, f64)> },
     /// A notice from a rank of a process group.

@@ -16,8 +16,7 @@ use crate::ids::{Incarnation, Lineage, MembershipVersion, RunId, WorkerId};
 pub use crate::codec::Codec;
 pub use collective::{
     CHUNK_BYTES_MAX, CHUNK_ELEMENTS_MAX, Call, CallId, CallWork, Chunk, ChunkResult, Group, NOTE_BYTES_MAX,
-    OnFinished, Opaque, Operation, SEGMENTS_MAX, STREAMS_MAX, Segment, Signals, TAG_BYTES_MAX, WEIGHT_RANGE,
-    WINDOW_MAX,
+    OnFinished, Opaque, Operation, SEGMENTS_MAX, Segment, Signals, TAG_BYTES_MAX, WEIGHT_RANGE, WINDOW_MAX,
 };
 pub use message::{
     Begins, Body, Entry, Header, METRICS_MAX, Member, Meter, Moments, Order, Outcome, Part, Pull, Push,
@@ -31,12 +30,12 @@ pub use script::{
     PublicationId, Question, RankNotice, STATE_BYTES_MAX, StageInfo, WorkCounts,
 };
 pub use status::{
-    Blocked, CheckpointStatus, Checkpointed, Phase, ReplicaStatus, ShardStatus, Status, WorkerState,
+    Blocked, CheckpointStatus, Checkpointed, Phase, ReplicaStatus, ShardStatus, Status, Traffic, WorkerState,
     WorkerStatus,
 };
 
 /// The version of the messages. A program of another version is refused for that.
-pub const PROTOCOL: u16 = 22;
+pub const PROTOCOL: u16 = 23;
 /// Longest header, in bytes. A plan with the most variables fits.
 pub const HEADER_BYTES_MAX: usize = 32 << 20;
 

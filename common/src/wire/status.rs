@@ -147,8 +147,23 @@ pub struct WorkerStatus {
     /// Bytes that it says it has sent and received, by UDP payload.
     pub bytes_up: u64,
     pub bytes_down: u64,
+    /// As in [`Traffic`]; `None` before its first heartbeat.
+    pub round_trip_us: Option<u64>,
+    pub packet_loss: Option<f32>,
     /// Clients that are assigned to it.
     pub clients: u32,
+}
+
+/// What a worker has measured on its connections to the servers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Archive, Serialize, Deserialize)]
+pub struct Traffic {
+    /// The UDP payload that it has sent and received, in bytes.
+    pub bytes_up: u64,
+    pub bytes_down: u64,
+    /// The longest smoothed round-trip time, in microseconds.
+    pub round_trip_us: u64,
+    /// The fraction of its packets that the worst connection has lost so far.
+    pub packet_loss: f32,
 }
 
 /// The state of a shard, by its last report.

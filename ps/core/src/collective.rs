@@ -14,7 +14,7 @@ use windlass_common::blob::Blob;
 use windlass_common::ids::{Step, WorkerId};
 use windlass_common::plan::Codecs;
 use windlass_common::wire::{
-    CallId, CallWork, Chunk, ChunkResult, OnFinished, Operation, Reject, Signals, WINDOW_MAX, Wait,
+    CallId, CallWork, Chunk, ChunkResult, OnFinished, Operation, Reject, Signals, Wait,
 };
 
 pub(crate) use combine::decode;
@@ -120,8 +120,9 @@ impl GroupCalls {
             return Ok(());
         }
         let held = self.open.values().filter(|open| open.contains_key(&worker)).count();
-        if held + retained.len() >= WINDOW_MAX {
-            let reason = format!("{worker} has more than {WINDOW_MAX} chunks of a call in flight");
+        let window = contribution.chunk.window;
+        if held + retained.len() >= window as usize {
+            let reason = format!("{worker} has more than {window} chunks of a call in flight");
             return Err(Reject::InvalidCall { reason });
         }
         self.open.entry(*index).or_default().insert(worker, contribution);

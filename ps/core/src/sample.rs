@@ -12,6 +12,7 @@ pub(crate) fn plan(mode: Mode, servers: u32, workers: u32) -> Plan {
         mode,
         cluster: Cluster {
             servers,
+            dedicated: false,
             shards_per_server: 1,
             replicas: 0,
             workers,

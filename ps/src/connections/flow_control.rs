@@ -1,13 +1,15 @@
-//! Tracks open connections, and divides the receive buffer that peers on this machine share.
+//! Tracks open connections, and divides the memory and the socket buffer that their peers share.
 
 use parking_lot::Mutex;
 use windlass_common::plan::Plan;
-use windlass_common::wire::STREAMS_MAX;
 use windlass_transport::{Connection, Endpoint, Limits};
 
 const MIB: u64 = 1 << 20;
-/// Bytes that a peer may send before the server has read them.
+/// Bytes that a peer on this machine may send before the server has read them. Others may always send as many.
 const RECEIVE_WINDOW: u32 = 8 << 20;
+/// The most for a peer on another machine, and what all of them together may send while each has more than the least.
+const FAR_WINDOW_MAX: u32 = 64 << 20;
+const FAR_WINDOWS: u32 = 2 << 30;
 /// Workers in a plan up to which each peer on this machine gets a socket of its own.
 const LANED: usize = 8;
 /// Peers that may have a socket of their own. Other servers and observers connect too, so there are more than
@@ -31,12 +33,11 @@ const NOTED: usize = 1 << 10;
 pub fn limits() -> Limits {
     Limits {
         connections: 2048,
-        streams: STREAMS_MAX,
-        stream_window: 4 * MIB,
-        receive_window: RECEIVE_WINDOW.into(),
+        local_stream_window: 4 * MIB,
+        receive_window: FAR_WINDOW_MAX.into(),
         first_window: (AHEAD_LEAST - NOTED) as u64,
-        send_window: 8 * MIB,
-        window_memory: 32 * 1024 * MIB,
+        // The table below reduces the windows as connections are added, and replies share their payloads.
+        window_memory: u64::MAX,
         ..Limits::default()
     }
 }
@@ -50,8 +51,10 @@ pub(crate) fn open_peer_sockets(endpoint: &Endpoint, plan: &Plan) {
 
 /// The connections of one lineage. When the run goes back, all of them are closed, and every peer connects
 /// again.
-#[derive(Default)]
-pub(crate) struct ConnectionTable(Mutex<Inner>);
+pub(crate) struct ConnectionTable {
+    streams_max: u32,
+    inner: Mutex<Inner>,
+}
 
 #[derive(Default)]
 struct Inner {
@@ -63,8 +66,13 @@ struct Inner {
 }
 
 impl ConnectionTable {
+    pub(crate) fn new(plan: &Plan) -> Self {
+        Self { streams_max: plan.cluster.streams_max(), inner: Mutex::default() }
+    }
+
     pub(crate) fn add(&self, connection: &Connection) {
-        let mut inner = self.0.lock();
+        connection.set_streams_max(self.streams_max);
+        let mut inner = self.inner.lock();
         if let Some(why) = inner.closed {
             connection.close(0, why);
             return;
@@ -85,14 +93,17 @@ impl ConnectionTable {
         let open = inner.open.len();
         let share = (connection.held() as usize / open.next_power_of_two()).max(AHEAD_LEAST) - NOTED;
         let share = RECEIVE_WINDOW.min(share as u32);
+        let far_share = (FAR_WINDOWS / open.next_power_of_two() as u32).clamp(RECEIVE_WINDOW, FAR_WINDOW_MAX);
         // The share changes only when the number of connections has doubled. Then all connections get the new
         // one.
         let first = if (open - 1).is_power_of_two() { 0 } else { open - 1 };
-        inner.open[first..].iter().filter(|c| c.is_local()).for_each(|c| c.set_receive_window(share));
+        for connection in &inner.open[first..] {
+            connection.set_receive_window(if connection.is_local() { share } else { far_share });
+        }
     }
 
     pub(crate) fn close(&self, why: &'static str) {
-        let mut inner = self.0.lock();
+        let mut inner = self.inner.lock();
         inner.closed = Some(why);
         let Inner { open, laned, .. } = &mut *inner;
         for connection in open.drain(..).chain(laned.drain(..)) {

@@ -23,6 +23,9 @@ use crate::coordinator::message::{Input, OUTGOING_MAX, Outgoing, PlacementOnce, 
 /// Longest message to the coordinator. The records of a shard come in batches far below it.
 const CONTROL_BYTES_MAX: usize = 1 << 20;
 
+/// The coordinator learns after each piece of this size that a result is still arriving.
+const RESULT_PIECE_FLOATS: usize = 1 << 18;
+
 /// The state that all control sessions share.
 pub(crate) struct Control {
     pub(crate) plan: Plan,
@@ -92,15 +95,12 @@ impl Reader {
                 Event::WorkerJoined { session, worker, process, is_loading }
             }
             (Body::Loaded, Role::Worker(_)) => Event::WorkerLoaded { session },
-            (
-                Body::Heartbeat { step, local_steps, bytes_up, bytes_down, profile, overruns },
-                Role::Worker(_),
-            ) => {
+            (Body::Heartbeat { step, local_steps, traffic, profile, overruns }, Role::Worker(_)) => {
                 self.profiles(vec![*profile]).await?;
                 if !overruns.is_empty() {
                     tell(&self.control.inputs, Input::Overruns(overruns)).await;
                 }
-                Event::Heartbeat { session, step, local_steps, bytes_up, bytes_down }
+                Event::Heartbeat { session, step, local_steps, traffic }
             }
             (Body::Metrics { metrics }, Role::Worker(_)) => {
                 check_metrics(&metrics)
@@ -196,7 +196,10 @@ impl Reader {
                     return Err(SessionError::Refused(Reject::WrongPayload { expected, found }));
                 }
                 let mut values = vec![0.0_f32; values as usize];
-                self.receiver.payload(cast_slice_mut(&mut values)).await?;
+                for piece in values.chunks_mut(RESULT_PIECE_FLOATS) {
+                    self.receiver.payload(cast_slice_mut(piece)).await?;
+                    tell(&self.control.inputs, Input::Event(Event::ResultArriving)).await;
+                }
                 Input::Result { shard, report, values }
             }
             report => Input::Event(Event::Report { shard, report }),

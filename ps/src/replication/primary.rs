@@ -4,14 +4,17 @@
 //! standby was complete: in that case the coordinator decides what follows.
 //!
 //! One thread with a socket of its own serves all standbys. Workers wait until the standby has their push,
-//! and each further thread that has to be woken on the way makes them wait longer.
+//! and each further thread that has to be woken on the way makes them wait longer. The standbys on one server
+//! share a connection, however many there are.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use bytes::Bytes;
 use rkyv::util::AlignedVec;
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use windlass_common::ids::{ServerId, ShardId};
@@ -41,10 +44,28 @@ pub(crate) struct Route {
     pub(crate) silence: Duration,
 }
 
+/// The connection to a server with standbys.
+struct StandbyServer {
+    endpoint: Endpoint,
+    connection: Mutex<Option<Connection>>,
+}
+
+impl StandbyServer {
+    async fn connection(&self, route: &Route) -> anyhow::Result<Connection> {
+        let mut kept = self.connection.lock().await;
+        if let Some(connection) = kept.as_ref().filter(|connection| !connection.is_closed()) {
+            return Ok(connection.clone());
+        }
+        let connection =
+            self.endpoint.connect_to(&route.address, Role::Server(route.standby), CONNECT).await?;
+        Ok(kept.insert(connection).clone())
+    }
+}
+
 /// Replicates a shard to its standby until the shard's thread has ended. A lost connection is made again.
-async fn replicate(endpoint: Endpoint, route: Route, link: ShardHandle) {
+async fn replicate(server: Arc<StandbyServer>, route: Route, link: ShardHandle) {
     for stream in 1.. {
-        let why = match once(&endpoint, &route, stream, &link).await {
+        let why = match once(&server, &route, stream, &link).await {
             Ok(()) => return,
             Err(why) => format!("{why:#}"),
         };
@@ -56,33 +77,31 @@ async fn replicate(endpoint: Endpoint, route: Route, link: ShardHandle) {
     }
 }
 
-async fn once(endpoint: &Endpoint, route: &Route, stream: u64, link: &ShardHandle) -> anyhow::Result<()> {
+async fn once(server: &StandbyServer, route: &Route, stream: u64, link: &ShardHandle) -> anyhow::Result<()> {
     let at = || format!("{} at {}", route.standby, route.address);
-    let (connection, mut sender, receiver) = open(endpoint, route, stream).await.with_context(at)?;
+    let (mut sender, receiver) = open(server, route, stream).await.with_context(at)?;
     let (tell, told) = mpsc::unbounded_channel();
     if !link.replicate(tell) {
         return Ok(());
     }
-    let done = tokio::select! {
+    tokio::select! {
         done = write(route.envelope, &mut sender, told) => {
             done.and_then(|()| bail!("the shard has stopped replicating")).with_context(at)
         }
         gone = confirmations(receiver, link) => {
             gone.and_then(|()| bail!("it closed the stream")).with_context(at)
         }
-    };
-    connection.close(0, "replication has ended");
-    done
+    }
 }
 
 /// Connects to the standby, and opens the replication stream with the number `stream`.
 async fn open(
-    endpoint: &Endpoint,
+    server: &StandbyServer,
     route: &Route,
     stream: u64,
-) -> anyhow::Result<(Connection, FrameSender, FrameReceiver)> {
-    let Route { envelope, shard, standby, address, silence } = route;
-    let connection = endpoint.connect_to(address, Role::Server(*standby), CONNECT).await?;
+) -> anyhow::Result<(FrameSender, FrameReceiver)> {
+    let Route { envelope, shard, silence, .. } = route;
+    let connection = server.connection(route).await?;
     let opened = timeout(CONNECT, connection.open_stream(Priority::Normal)).await;
     let (mut sender, mut receiver) = opened.map_err(|_| anyhow!("it did not accept a stream"))??;
     sender.set_patience(*silence);
@@ -91,7 +110,7 @@ async fn open(
     let mut buffer = AlignedVec::new();
     envelope.header(Body::Replicate { shard: *shard, stream }).encode(&mut buffer)?;
     sender.send(&buffer, []).await?;
-    Ok((connection, sender, receiver))
+    Ok((sender, receiver))
 }
 
 /// Writes log entries until the shard sends no more.
@@ -138,9 +157,11 @@ pub(crate) fn start(endpoint: &Endpoint, routes: Vec<(Route, ShardHandle)>) -> a
     let beside = endpoint.clone();
     let ((), thread) = RuntimeThread::start("replicate", move || async move {
         let endpoint = beside.apart()?;
-        let mut streams = JoinSet::new();
+        let (mut streams, mut servers) = (JoinSet::new(), BTreeMap::new());
         for (route, link) in routes {
-            streams.spawn(replicate(endpoint.clone(), route, link));
+            let new = || Arc::new(StandbyServer { endpoint: endpoint.clone(), connection: Mutex::default() });
+            let server = servers.entry(route.standby).or_insert_with(new);
+            streams.spawn(replicate(Arc::clone(server), route, link));
         }
         let end = async move {
             // First, so that no task reports that its standby is lost.

@@ -187,7 +187,7 @@ async fn lineage(
         sessions: Arc::clone(&process.sessions),
         placement,
     });
-    let shared = process.shared(envelope, Some(Arc::clone(&control)));
+    let shared = process.shared(plan, envelope, Some(Arc::clone(&control)));
     let report_of = |shard: ShardId| {
         let (to_coordinator, meters, checkpoint_writer) =
             (inputs.clone(), Arc::clone(&shared.meters), checkpoint_writer.clone());

@@ -37,7 +37,7 @@ pub(crate) async fn pooled(
 ) -> Result<Plan, Failure> {
     let within = plan.cluster.join_deadline_s;
     let deadline = Instant::now() + Duration::from_secs(within);
-    let (text, guests) = (plan.to_text(), Arc::new(ConnectionTable::default()));
+    let (text, guests) = (plan.to_text(), Arc::new(ConnectionTable::new(&plan)));
     let (tell, mut told) = mpsc::channel(WAITING_MAX);
     let mut found: BTreeMap<WorkerId, Moments> = BTreeMap::new();
     let missing = |found: &BTreeMap<WorkerId, Moments>| {

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::RwLock;
+use windlass_common::plan::Plan;
 use windlass_common::wire::Envelope;
 use windlass_transport::Endpoint;
 
@@ -38,14 +39,19 @@ impl<'a> Lasting<'a> {
     }
 
     /// The state that the connections of a new lineage share. Its shards are set once they are known.
-    pub(crate) fn shared(&self, envelope: Envelope, control: Option<Arc<Control>>) -> Arc<Shared> {
+    pub(crate) fn shared(
+        &self,
+        plan: &Plan,
+        envelope: Envelope,
+        control: Option<Arc<Control>>,
+    ) -> Arc<Shared> {
         Arc::new(Shared {
             silence: self.silence,
             envelope,
             served: OnceLock::new(),
             pool: pool(),
             meters: Arc::clone(&self.host.meters),
-            connections: ConnectionTable::default(),
+            connections: ConnectionTable::new(plan),
             sessions: Arc::clone(&self.sessions),
             control,
             observed: RwLock::default(),

@@ -198,7 +198,7 @@ async fn lineage(server: &mut ShardServer<'_>, within: Duration) -> Result<End, 
         address.clone_into(first);
     }
     process.host.replicate(&served, &addresses, (process.endpoint, envelope), silence)?;
-    let shared = process.shared(envelope, None);
+    let shared = process.shared(&plan, envelope, None);
     let _ = shared.served.set(served);
     let (shut_down, shutting_down) = oneshot::channel();
     let mut writer = tokio::spawn(report(sender, queue, Arc::clone(&shared), shutting_down));

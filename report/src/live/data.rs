@@ -183,6 +183,10 @@ pub struct LiveWorker {
     pub bytes_up: Option<u64>,
     /// Bytes received.
     pub bytes_down: Option<u64>,
+    /// The longest round-trip time to a server.
+    pub round_trip_s: Option<f64>,
+    /// The fraction of its packets that its worst connection has lost.
+    pub packet_loss: Option<f64>,
     /// Bytes in a second, in both directions.
     pub bytes_per_s: Option<f64>,
     /// The share of its time in which it has not computed.

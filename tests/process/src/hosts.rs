@@ -113,6 +113,13 @@ impl Hosts {
         run(command, &format!("host{host}: {} {}", file.display(), arguments.join(" ")))
     }
 
+    /// Limits the rate at which the switch delivers to a host, and drops what would wait for more than 100 ms.
+    pub fn limit_rate(&self, host: usize, rate: &str) {
+        let arguments = format!("qdisc add dev port{host} root tbf rate {rate} burst 64k latency 100ms");
+        let done = self.switch.command(&["--net", "tc"]).args(arguments.split(' ')).status();
+        assert!(done.is_ok_and(|status| status.success()), "tc {arguments}");
+    }
+
     /// Takes a host off the switch. Whoever sends to it or from it notices nothing but silence.
     pub fn cut(&self, host: usize) {
         self.switch.ip(&format!("link set port{host} nomaster"));

@@ -134,6 +134,7 @@ fn plan(mode: Mode, codecs: Codecs, workers: u32) -> Plan {
         mode,
         cluster: Cluster {
             servers: 1,
+            dedicated: false,
             shards_per_server: 1,
             replicas: 0,
             workers,

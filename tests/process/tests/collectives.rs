@@ -40,6 +40,7 @@ fn plan(servers: u32, shards_per_server: u32, workers: u32) -> Plan {
         mode: Mode::Sync { backup: 0 },
         cluster: Cluster {
             servers,
+            dedicated: false,
             shards_per_server,
             replicas: 0,
             workers,

@@ -30,10 +30,11 @@ impl Cluster {
     fn new(servers: usize, workers: usize, flags: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let data = mnist();
+        let model = if flags.contains("--model") { "" } else { "--model mlp:784-32-10" };
         for arguments in [
             format!("identities --out ids --servers {servers} --workers {workers}"),
             format!(
-                "plan --model mlp:784-32-10 --batch-size 32 --seed 7 --name run --out plan.toml --data {} \
+                "plan {model} --batch-size 32 --seed 7 --name run --out plan.toml --data {} \
                  --servers {servers} --workers {workers} {flags}",
                 text(&data)
             ),
@@ -122,6 +123,17 @@ fn a_scheduler_that_ends_all_processes_costs_the_last_moments_at_most() {
         cluster.finish();
         assert_eq!(count_of("restored", &log(&run)), 1, "{flags}");
     }
+}
+
+#[test]
+#[ignore = "needs root and iproute2 to create network namespaces"]
+fn a_push_that_takes_longer_than_every_timeout_does_not_end_the_run() {
+    // One step, in which worker 1 pushes about 10 MB at 2 Mbit/s. QUIC accepts all of it at once.
+    let flags = "--model mlp:784-6144-10 --epochs 0.001 --stall-timeout 15s --checkpoint-every never";
+    let mut cluster = Cluster::new(1, 2, flags);
+    cluster.hosts.limit_rate(0, "2mbit");
+    cluster.begin(1, 2, "");
+    cluster.finish();
 }
 
 /// Runs that take some seconds more than it takes to notice who is gone, which is ten.

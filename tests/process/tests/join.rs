@@ -5,7 +5,11 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::Value;
-use windlass_process_tests::{Running, mnist, pushes, start, start_with, summary, text};
+use windlass_process_tests::replay::plan;
+use windlass_process_tests::{
+    Running, child, count_of, log, mnist, model, pushes, reach, send, since, start, start_with, summary,
+    text, train,
+};
 
 const WITHIN: Duration = Duration::from_secs(180);
 
@@ -95,5 +99,72 @@ fn rank_0_tells_the_others_if_it_fails_at_the_start() {
     first.failed(2, &["--checkpoints"]);
     for other in others {
         other.failed(2, &["rank 0 failed: ", "--checkpoints"]);
+    }
+}
+
+fn ranks_of(size: u32, folder: &Path, flags: &str) -> Vec<Running> {
+    let command = format!("join run {flags} --host 127.0.0.1 --data {}", text(&mnist()));
+    let (arguments, size_text) = (Vec::from_iter(command.split(' ')), size.to_string());
+    let start = |rank: u32| {
+        start_with(
+            &[("WINDLASS_RANK", &rank.to_string()), ("WINDLASS_SIZE", &size_text)],
+            "windlass",
+            &arguments,
+            folder,
+        )
+    };
+    (0..size).map(start).collect()
+}
+
+#[test]
+fn server_nodes_train_the_same_model_through_a_killed_server_and_a_resume_without_them() {
+    const TRAINING: &str =
+        "--model softmax --epochs 1 --seed 7 --link-rate 20mbit --checkpoint-every 50steps";
+    let folder = tempfile::tempdir().unwrap();
+    let (run, plain) = (folder.path().join("run"), folder.path().join("plain"));
+    let oracle = train(&plain, &format!("{TRAINING} --workers 2"));
+    let ranks =
+        ranks_of(4, folder.path(), &format!("{TRAINING} --server-nodes 2 --congestion-control cubic"));
+    pushes(&run, 150);
+    let server = child(ranks[3].id(), "server-2", None);
+    for process in [server, child(ranks[1].id(), "worker-1", None)] {
+        let environment = std::fs::read(format!("/proc/{process}/environ")).unwrap();
+        assert!(String::from_utf8_lossy(&environment).contains("WINDLASS_CONGESTION_CONTROL=cubic"));
+    }
+    send(server, Signal::KILL);
+    reach(&run, 1, "rollbacks", || count_of("restored", &log(&run)));
+    reach(&run, 20, "pushes", || count_of("applied", since(&["restored"], &log(&run))));
+    ranks.iter().for_each(|rank| rank.signal(Signal::TERM));
+    ranks.into_iter().for_each(|rank| drop(rank.end(WITHIN).failed(130, &[])));
+    let cluster = plan(&run).cluster;
+    assert_eq!((cluster.workers, cluster.shards(), cluster.dedicated), (2, 2, true));
+    assert!(!run.join("logs/worker-2.log").exists());
+
+    ranks_of(2, folder.path(), TRAINING).into_iter().for_each(|rank| drop(rank.end(WITHIN).well()));
+    oracle.end(WITHIN).well();
+    assert!(!plan(&run).cluster.dedicated && model(&run) == model(&plain));
+}
+
+#[test]
+fn server_nodes_complete_a_run_with_standbys() {
+    let folder = tempfile::tempdir().unwrap();
+    let ranks =
+        ranks_of(3, folder.path(), "--model softmax --mode async --epochs 0.2 --server-nodes 2 --replicas 1");
+    ranks.into_iter().for_each(|rank| drop(rank.end(WITHIN).well()));
+    assert!(summary(&folder.path().join("run"))["test_accuracy"].as_f64() > Some(0.8));
+}
+
+#[test]
+fn invalid_settings_for_nodes_are_rejected() {
+    let folder = tempfile::tempdir().unwrap();
+    for (flags, error) in [
+        ("--server-nodes 2", "leaves none of the 2 ranks for a worker"),
+        ("--server-nodes 1 --servers 1", "cannot be used with"),
+        ("--server-nodes 1 --replicas 1", "`--server-nodes 2` or more"),
+        ("--congestion-control reno", "tolerant, cubic or bbr"),
+    ] {
+        ranks_of(2, folder.path(), flags)
+            .into_iter()
+            .for_each(|rank| drop(rank.end(WITHIN).failed(2, &[error])));
     }
 }

@@ -202,3 +202,21 @@ fn a_server_is_emptied_while_the_training_goes_on() {
     running.end(WITHIN).well();
     Ledger::read(&run);
 }
+
+#[test]
+fn a_server_takes_over_all_shards_of_the_largest_servers() {
+    let folder = tempfile::tempdir().unwrap();
+    let run = folder.path().join("run");
+    // Server 0 ends up with all 160 shards, each of which needs a stream.
+    let (servers, shards) = (5, 5 * 32);
+    let flags =
+        "--model mlp:784-32-10 --servers 5 --shards-per-server 32 --replicas 1 --workers 1 --epochs 1000";
+    let running = train(&run, flags);
+    for server in (1..servers).rev() {
+        reach(&run, shards, "standbys that have all", || count_of("replicated", since_gone_on(&log(&run))));
+        start("windlass", &["drain", &server.to_string(), text(&run)], folder.path()).end(WITHIN).well();
+    }
+    reach(&run, 3 * shards, "pushes", || count_of("applied", since_gone_on(&log(&run))));
+    running.signal(Signal::INT);
+    running.end(WITHIN).failed(130, &[]);
+}

@@ -130,6 +130,7 @@ impl Config {
             mode: self.mode.clone(),
             cluster: Cluster {
                 servers: self.shards,
+                dedicated: false,
                 shards_per_server: 1,
                 replicas: 0,
                 workers: self.workers,

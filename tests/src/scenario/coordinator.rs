@@ -7,7 +7,7 @@ use windlass_common::ids::{
     Version, WorkerId,
 };
 use windlass_common::wire::{
-    Body, Entry, Order, Outcome, Record, Report, Resume, ShardReport, Task, Wait, WorkerReport,
+    Body, Entry, Order, Outcome, Record, Report, Resume, ShardReport, Task, Traffic, Wait, WorkerReport,
 };
 use windlass_ps_core::coordinator::{Complete, Coordinator, Effect, Event, Placed, Restore, RunState};
 use windlass_ps_core::{SessionId, Time};
@@ -127,10 +127,10 @@ impl Played {
                     session: self.session(&first()?)?,
                     step,
                     local_steps: 0,
-                    bytes_up: 0,
-                    bytes_down: 0,
+                    traffic: Traffic { bytes_down: command.or("received", 0)?, ..Traffic::default() },
                 }
             }
+            "result-arriving" => Event::ResultArriving,
             "exited" => {
                 let session = self.session(&first()?)?;
                 let (worker, process) = (command::worker(&command.words[1])?, command.need("process")?);

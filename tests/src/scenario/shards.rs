@@ -64,6 +64,7 @@ pub(super) fn plan(command: &Command, servers: u32, shards_per_server: u32) -> R
         mode: command.mode()?,
         cluster: Cluster {
             servers,
+            dedicated: false,
             shards_per_server,
             replicas: command.or("replicas", 0)?,
             workers,

@@ -255,6 +255,7 @@ impl Config {
             mode: self.mode.clone(),
             cluster: Cluster {
                 servers: self.servers,
+                dedicated: false,
                 shards_per_server: self.shards_per_server,
                 replicas: self.replicas,
                 workers: self.workers,

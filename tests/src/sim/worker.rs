@@ -318,7 +318,7 @@ impl World<'_> {
         if seat.life == life && seat.control == control && is_at_work && self.is_open(stream) {
             let (session, step) = (SessionId(stream as u64), driver.step());
             let event =
-                coordinator::Event::Heartbeat { session, step, local_steps: 0, bytes_up: 0, bytes_down: 0 };
+                coordinator::Event::Heartbeat { session, step, local_steps: 0, traffic: Default::default() };
             self.send(stream, UP, Message::Coordinator(event));
             self.beat_next(worker);
         }

@@ -37,7 +37,7 @@ pub struct Context {
     pub shards: u32,
     /// The plan's codecs.
     pub codecs: Codecs,
-    /// The sizes of chunks, which must be the same on all members.
+    /// The sizes of chunks, which must be the same on all members, and this member's window.
     pub chunking: Chunking,
     /// How many microseconds the shards wait for other members, if not forever.
     pub timeout_us: Option<u64>,
@@ -221,6 +221,7 @@ impl<'a> Collective<'a> {
             call: self.call.clone(),
             index,
             answered_below,
+            window: self.chunking.window,
             weight: input.map_or(0.0, |input| input.weight),
             is_finite: self.elements.as_ref().is_none_or(|elements| elements.is_finite),
             segments,

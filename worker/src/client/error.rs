@@ -5,7 +5,7 @@ use std::time::Duration;
 use windlass_common::exit::Exit;
 use windlass_common::plan::PlanError;
 use windlass_common::wire::{Reject, Stop, WireError};
-use windlass_transport::{FrameError, Role, TransportError};
+use windlass_transport::{FrameError, Role, TransportError, UnknownCongestionControl};
 
 /// Why a client could not go on.
 #[derive(Debug, thiserror::Error)]
@@ -13,6 +13,8 @@ use windlass_transport::{FrameError, Role, TransportError};
 pub enum ClientError {
     #[error(transparent)]
     Transport(#[from] TransportError),
+    #[error(transparent)]
+    CongestionControl(#[from] UnknownCongestionControl),
     #[error("lost the connection to {server}: {source}")]
     Lost { server: String, source: FrameError },
     #[error("lost the connection to the coordinator: {0}")]
@@ -80,7 +82,7 @@ impl ClientError {
             | Self::Lost { .. }
             | Self::Gone(_) => Exit::Network,
             Self::Plan(_) => Exit::Input,
-            Self::WrongRole { .. } => Exit::Usage,
+            Self::WrongRole { .. } | Self::CongestionControl(_) => Exit::Usage,
             Self::Interrupted => Exit::Interrupted,
             Self::Thread(_) => Exit::System,
             _ => Exit::Run,

@@ -47,7 +47,8 @@ pub(super) struct Calls {
 
 impl Group {
     pub(super) fn new(group: wire::Group, plan: &Plan, route: Arc<Route>, watch: Arc<RunWatch>) -> Self {
-        let (chunking, next) = (Chunking::new(plan.cluster.shards_per_server), CallId::default());
+        let (chunking, next) =
+            (Chunking::new(plan.cluster.shards_per_server, route.round_trip), CallId::default());
         let (step, streams, timeout) = Default::default();
         Self { calls: Calls { group, route, watch, chunking, next, step, streams, timeout } }
     }

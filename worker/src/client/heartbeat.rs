@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 use windlass_common::ids::Step;
 use windlass_common::plan::Plan;
-use windlass_common::wire::Body;
+use windlass_common::wire::{Body, Traffic};
 use windlass_transport::Connection;
 
 use super::timeline::Timeline;
@@ -55,12 +55,18 @@ impl Heartbeat {
 
     /// The message of a worker that is at this step.
     pub(super) fn body(&self, step: Step) -> Body {
-        let meters = self.connections.iter().map(Connection::stats);
-        let (bytes_up, bytes_down) =
-            meters.fold((0, 0), |(up, down), meter| (up + meter.wire_sent, down + meter.wire_received));
         let (local_steps, profile) =
             (self.local_steps.load(Ordering::Relaxed), self.timeline.profile().into());
         let overruns = self.timeline.take_overruns();
-        Body::Heartbeat { step, local_steps, bytes_up, bytes_down, profile, overruns }
+        Body::Heartbeat { step, local_steps, traffic: self.traffic(), profile, overruns }
+    }
+
+    fn traffic(&self) -> Traffic {
+        self.connections.iter().map(Connection::stats).fold(Traffic::default(), |all, meter| Traffic {
+            bytes_up: all.bytes_up + meter.wire_sent,
+            bytes_down: all.bytes_down + meter.wire_received,
+            round_trip_us: all.round_trip_us.max(meter.round_trip.as_micros() as u64),
+            packet_loss: all.packet_loss.max(meter.packets_lost as f32 / meter.packets_sent.max(1) as f32),
+        })
     }
 }

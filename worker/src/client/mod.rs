@@ -23,6 +23,7 @@ mod run_watch;
 mod script;
 pub(crate) mod shard_replies;
 pub(crate) mod shard_stream;
+mod silence;
 mod streamed_push;
 pub(crate) mod streaming;
 mod timeline;
@@ -46,7 +47,9 @@ use windlass_common::placement::Placement;
 use windlass_common::plan::{Mode, Plan};
 use windlass_common::slice_map::SliceMap;
 use windlass_common::wire::{self, Body, OnFinished, Reject, WorkerReport, check_metrics};
-use windlass_transport::{Connection, Endpoint, Identity, IdentityError, Limits, Meter, Pool, Role};
+use windlass_transport::{
+    CongestionControl, Connection, Endpoint, Identity, IdentityError, Limits, Meter, Pool, Role,
+};
 /// The former name of [`PushResult`].
 #[doc(hidden)]
 pub use windlass_worker_core::PushResult as Taken;
@@ -187,7 +190,9 @@ impl Client {
             let Role::Worker(_) = options.identity.role() else {
                 return Err(ClientError::WrongRole { expected: "a worker", found: options.identity.role() });
             };
-            let endpoint = Endpoint::client(&options.identity, &Limits::default())?;
+            let limits =
+                Limits { congestion_control: CongestionControl::from_environment()?, ..Limits::default() };
+            let endpoint = Endpoint::client(&options.identity, &limits)?;
             let (within, patience) = (options.connect_deadline, options.patience);
             let (coordinator, watch) = (&options.coordinator, Arc::<RunWatch>::default());
             let mut times = 0;

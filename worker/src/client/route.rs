@@ -18,21 +18,21 @@ use windlass_common::plan::Codecs;
 use windlass_common::wire::{Body, Envelope};
 use windlass_transport::{Connection, ConnectionLost, Endpoint, FrameReceiver, FrameSender, Priority, Role};
 
-use super::control_stream::{COORDINATOR, ControlStream, SessionEnd, next, open_stream};
+use super::control_stream::{COORDINATOR, ControlStream, SessionEnd, open_stream};
 use super::error::ClientError;
+use super::silence::next_message;
 use super::timeouts::{REJOINS_MAX, WORD};
 
 /// The pause before the first retry. It grows with each one.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// A shard is not silent while its connection has carried this many bytes, since the request or the reply may still be
-/// on a slow link. Heartbeats and keep-alives stay well below it.
-const TRANSFER_BYTES_MIN: u64 = 256 << 10;
 
 /// The way to every shard, for one incarnation of a worker.
 #[derive(Debug)]
 pub(super) struct Route {
     pub(super) envelope: Envelope,
     pub(super) codecs: Codecs,
+    /// The longest round-trip time to a server, before any transfer has filled a queue.
+    pub(super) round_trip: Duration,
     endpoint: Endpoint,
     /// The address of each server, and the connection to it.
     servers: BTreeMap<ServerId, (String, Mutex<Connection>)>,
@@ -86,6 +86,7 @@ impl Route {
         Arc::new(Self {
             envelope: session.envelope,
             codecs: session.plan.codecs,
+            round_trip: connections.iter().map(|server| server.stats().round_trip).max().unwrap_or_default(),
             endpoint: endpoint.clone(),
             servers: connections.iter().filter_map(server).collect(),
             primaries: (0..session.plan.cluster.shards())
@@ -207,26 +208,14 @@ impl Requests {
 impl Replies {
     /// The next reply that is more than a sign of life. A rejection is an error.
     pub(super) async fn next(&mut self) -> Result<Body, ClientError> {
-        let mut carried = None;
         loop {
-            // Reading a connection's statistics takes a lock, so the first part of the timeout does without.
-            let within = if carried.is_none() { self.silence / 10 } else { self.silence - self.silence / 10 };
-            match next(&mut self.receiver, &mut self.buffer, self.shard, within)
-                .await
-                .map(|header| header.body)
-            {
-                Ok(Body::Alive) => carried = None,
-                Ok(Body::Rejected { reason, .. } | Body::Refused(reason)) => {
+            let from = (&self.connection, self.shard);
+            match next_message(from, &mut self.receiver, &mut self.buffer, self.silence).await? {
+                Body::Alive => {}
+                Body::Rejected { reason, .. } | Body::Refused(reason) => {
                     return Err(ClientError::Rejected(reason));
                 }
-                Err(ClientError::Silent { .. }) => {
-                    let meter = self.connection.stats();
-                    let now = meter.wire_sent + meter.wire_received;
-                    if carried.replace(now).is_some_and(|before| now - before < TRANSFER_BYTES_MIN) {
-                        return Err(ClientError::silent(self.shard, self.silence));
-                    }
-                }
-                other => return other,
+                other => return Ok(other),
             }
         }
     }

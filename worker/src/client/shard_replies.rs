@@ -9,12 +9,13 @@ use windlass_common::ids::{ClientId, ShardId, Version};
 use windlass_common::plan::Codecs;
 use windlass_common::slice_map::{SliceRange, SliceValues};
 use windlass_common::wire::{self, Body, Codec, Part, Values, Wait};
-use windlass_transport::{FrameReceiver, Pool};
+use windlass_transport::{Connection, FrameReceiver, Pool};
 use windlass_worker_core::{Pull, Reply};
 
-use super::control_stream::{brief, next};
+use super::control_stream::brief;
 use super::destination::ShardDestination;
 use super::error::ClientError;
+use super::silence::next_message;
 use super::streaming::{Arrivals, ValuesChunk};
 use super::timing::HeldTime;
 use super::values_encoding::{self, ValuesEncoding};
@@ -34,6 +35,7 @@ pub(crate) enum ShardReply {
 #[derive(Debug)]
 pub(crate) struct ShardReplies {
     shard: ShardId,
+    connection: Connection,
     receiver: FrameReceiver,
     incoming: AlignedVec<16>,
     /// How long the shard may say nothing.
@@ -53,9 +55,16 @@ pub(crate) struct ShardReplies {
 }
 
 impl ShardReplies {
-    pub(crate) fn new(shard: ShardId, receiver: FrameReceiver, codecs: Codecs, silence: Duration) -> Self {
+    pub(crate) fn new(
+        shard: ShardId,
+        connection: Connection,
+        receiver: FrameReceiver,
+        codecs: Codecs,
+        silence: Duration,
+    ) -> Self {
         Self {
             shard,
+            connection,
             receiver,
             incoming: AlignedVec::new(),
             silence,
@@ -269,8 +278,8 @@ impl ShardReplies {
 
     /// What the shard says next.
     pub(crate) async fn next(&mut self) -> Result<Body, ClientError> {
-        let next = next(&mut self.receiver, &mut self.incoming, self.shard, self.silence);
-        next.await.map(|header| header.body)
+        next_message((&self.connection, self.shard), &mut self.receiver, &mut self.incoming, self.silence)
+            .await
     }
 }
 

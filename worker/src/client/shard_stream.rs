@@ -61,7 +61,7 @@ impl ShardStream {
         let mut buffer = AlignedVec::new();
         send(&mut sender, &mut buffer, envelope.header(Body::Open { shard }), shard).await?;
         let outbound = ShardRequests { shard, sender, buffer };
-        let inbound = ShardReplies::new(shard, receiver, codecs, silence);
+        let inbound = ShardReplies::new(shard, connection.clone(), receiver, codecs, silence);
         Ok(Self { outbound, inbound, codecs, rate: None })
     }
 

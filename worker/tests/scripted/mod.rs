@@ -40,6 +40,7 @@ pub(crate) fn plan(shards: u32) -> Plan {
         mode: Mode::Sync { backup: 1 },
         cluster: Cluster {
             servers: 1,
+            dedicated: false,
             shards_per_server: shards,
             replicas: 0,
             workers: 2,

@@ -41,6 +41,7 @@ mod tests {
     #[test]
     fn json_output_matches_format_1() {
         let mut status = status(2);
+        (status.workers[0].round_trip_us, status.workers[0].packet_loss) = (Some(80_000), Some(0.25));
         status.workers[1] = WorkerStatus { silent_us: None, staleness: None, ..worker(1, WorkerState::Dead) };
         status.shards = vec![shard(0)];
         status.blocked = vec![blocked(0, &[1], 4_000_000)];
@@ -76,9 +77,11 @@ mod tests {
             "meter": {"payload_up": 0, "payload_down": 0, "wire_up": 750, "wire_down": 250},
             "workers": [
                 {"worker": 0, "state": "active", "incarnation": 1, "member": true, "clock": 4, "step": 5,
-                 "silent_us": 400_000, "staleness": 0.5, "bytes_up": 2_500_000, "bytes_down": 1_000, "clients": 1},
+                 "silent_us": 400_000, "staleness": 0.5, "bytes_up": 2_500_000, "bytes_down": 1_000, "clients": 1,
+                 "round_trip_us": 80_000, "packet_loss": 0.25},
                 {"worker": 1, "state": "dead", "incarnation": 1, "member": true, "clock": 4, "step": 5,
-                 "silent_us": null, "staleness": null, "bytes_up": 2_500_000, "bytes_down": 1_000, "clients": 1},
+                 "silent_us": null, "staleness": null, "bytes_up": 2_500_000, "bytes_down": 1_000, "clients": 1,
+                 "round_trip_us": null, "packet_loss": null},
             ],
             "shards": [{"shard": 0, "version": 4, "open": 4, "queue": 0, "held": 1, "parked": 2, "bytes": 62_800,
                         "silent_us": 300_000}],

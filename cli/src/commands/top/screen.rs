@@ -205,6 +205,8 @@ impl Section {
             let is_removed = !w.member && matches!(w.state, WorkerState::Dead | WorkerState::Silent);
             waited.or(is_removed.then(|| "removed from the run".to_owned())).unwrap_or_default()
         };
+        let round_trip = |us: u64| format!("{:.1} ms", us as f64 / 1e3);
+        let packet_loss = |fraction: f32| format!("{:.2}%", 100.0 * fraction);
         let columns = vec![
             Column::right("WORKER", 0, all().map(|w| w.worker.0.to_string())),
             Column::left("STATE", 0, all().map(|w| w.state.to_string())),
@@ -218,6 +220,8 @@ impl Section {
             ),
             Column::right("SENT", 3, all().map(|w| bytes(w.bytes_up as f64))),
             Column::right("RECEIVED", 3, all().map(|w| bytes(w.bytes_down as f64))),
+            Column::right("RTT", 3, all().map(|w| w.round_trip_us.map_or_else(String::new, round_trip))),
+            Column::right("LOST", 3, all().map(|w| w.packet_loss.map_or_else(String::new, packet_loss))),
             Column::right(
                 "CLIENTS",
                 6,

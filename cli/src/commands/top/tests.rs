@@ -35,6 +35,8 @@ pub(super) fn worker(worker: u32, state: WorkerState) -> WorkerStatus {
         staleness: Some(0.5),
         bytes_up: 2_500_000,
         bytes_down: 1_000,
+        round_trip_us: None,
+        packet_loss: None,
         clients: 1,
     }
 }
@@ -101,6 +103,14 @@ fn a_script_shows_no_placeholders_from_its_plan() {
     let lines = render(&status, &plan, &Pace::default(), Size { width: 100, height: 30 });
     assert!(lines[0].text.starts_with("run: custom model, sync"), "{lines:?}");
     assert_eq!(text(&lines[1..3]), "step 2   250 examples\n750 B up   250 B down\n");
+}
+
+#[test]
+fn a_worker_shows_its_round_trip_time_and_packet_loss() {
+    let mut status = status(1);
+    (status.workers[0].round_trip_us, status.workers[0].packet_loss) = (Some(80_400), Some(0.0125));
+    let screen = text(&render(&status, &plan(1), &Pace::default(), Size { width: 100, height: 30 }));
+    assert!(screen.contains("RTT   LOST") && screen.contains("80.4 ms  1.25%"), "{screen}");
 }
 
 #[test]

@@ -1,13 +1,14 @@
 //! Works out which processes a rank starts, with which identities and addresses.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use windlass_common::exit::Exit;
 use windlass_common::ids::{ServerId, WorkerId};
 use windlass_common::plan::{Goal, Plan};
-use windlass_transport::{Identity, Role};
+use windlass_transport::{CONGESTION_CONTROL_VARIABLE, CongestionControl, Identity, Role};
 
 use super::rank::{LocalRank, Rank};
 use super::shared;
@@ -74,6 +75,9 @@ pub(crate) struct NodeSpec {
 pub(crate) struct Node {
     pub(crate) rendezvous: Rendezvous,
     pub(crate) rank: Rank,
+    /// How many of the ranks that the run starts with have no worker. They are the last ones.
+    pub(crate) server_nodes: u32,
+    pub(crate) congestion_control: CongestionControl,
 }
 
 impl Node {
@@ -81,12 +85,38 @@ impl Node {
         matches!(self.rendezvous, Rendezvous::Directory { .. })
     }
 
+    /// The number of workers that the run starts with.
+    fn workers(&self) -> u32 {
+        self.rank.size - self.server_nodes
+    }
+
+    /// This rank's worker, unless it is a server node. Ranks that join an elastic run follow the server nodes.
+    pub(crate) fn worker(&self) -> Option<WorkerId> {
+        match self.rank.rank {
+            rank if rank < self.workers() => Some(WorkerId(rank)),
+            rank if rank < self.rank.size => None,
+            rank => Some(WorkerId(rank - self.server_nodes)),
+        }
+    }
+
+    /// This rank's worker, or the server of a server node.
+    pub(crate) fn main_role(&self) -> Role {
+        self.worker()
+            .map_or_else(|| Role::Server(ServerId(1 + self.rank.rank - self.workers())), Role::Worker)
+    }
+
+    /// The variables that this node's servers and workers need.
+    pub(crate) fn environment(&self) -> [(OsString, OsString); 1] {
+        [(CONGESTION_CONTROL_VARIABLE.into(), self.congestion_control.to_string().into())]
+    }
+
     /// This rank's place among those on the same machine.
     pub(crate) fn local_rank(&self) -> LocalRank {
         let host = self.rendezvous.host();
         // Ranks that meet on loopback are all on this machine.
         let is_loopback = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        let (index, count) = if is_loopback { (self.rank.rank, self.rank.size) } else { (0, 1) };
+        let (index, count) =
+            if is_loopback { (self.worker().map_or(0, |worker| worker.0), self.workers()) } else { (0, 1) };
         self.rank.local.unwrap_or(LocalRank::new(index, count))
     }
 
@@ -126,11 +156,11 @@ impl Node {
         if self.shares_directory() { shared::record_target(directory) } else { Ok(()) }
     }
 
-    /// The processes of rank n: worker n, and server n if the run has that many.
+    /// The processes of this rank.
     pub(crate) fn spec(&self, directory: &Path, servers: u32) -> Outcome<NodeSpec> {
-        let rank = self.rank.rank;
-        let server = (rank < servers).then_some(Role::Server(ServerId(rank)));
-        let roles: Vec<Role> = server.into_iter().chain([Role::Worker(WorkerId(rank))]).collect();
+        let (rank, beside_workers) = (self.rank.rank, servers.saturating_sub(self.server_nodes));
+        let server = (rank < beside_workers).then_some(Role::Server(ServerId(rank)));
+        let roles = Vec::from_iter(server.into_iter().chain([self.main_role()]));
         let (port, coordinator) = match &self.rendezvous {
             Rendezvous::Directory { .. } => (0, directory.join(COORDINATOR_FILE).display().to_string()),
             Rendezvous::Address { host, port, .. } => (*port, host_and_port(host, *port)),
@@ -196,7 +226,8 @@ mod tests {
 
     fn node(rank: u32, coordinator: Option<&str>, identities: &[PathBuf], host: Option<&str>) -> Node {
         let rendezvous = Rendezvous::new(coordinator, identities, host).unwrap();
-        Node { rendezvous, rank: Rank { rank, size: 4, launch_id: None, local: None } }
+        let rank = Rank { rank, size: 4, launch_id: None, local: None };
+        Node { rendezvous, rank, server_nodes: 0, congestion_control: CongestionControl::default() }
     }
 
     #[test]
@@ -226,6 +257,19 @@ mod tests {
             assert!(missing.exit == Exit::Usage && missing.to_string().contains("--identity worker-3.pem"));
         }
         assert!(Rendezvous::new(Some("node0"), &[], None).is_err());
+    }
+
+    #[test]
+    fn server_nodes_follow_the_first_workers_and_precede_those_that_join_later() {
+        let roles = |rank| {
+            let spec =
+                Node { server_nodes: 2, ..node(rank, None, &[], None) }.spec(Path::new("run"), 3).unwrap();
+            Vec::from_iter(spec.roles.iter().map(Role::to_string)).join(" and ")
+        };
+        assert_eq!(
+            [0, 1, 2, 3, 4].map(roles),
+            ["server 0 and worker 0", "worker 1", "server 1", "server 2", "worker 2"]
+        );
     }
 
     #[test]

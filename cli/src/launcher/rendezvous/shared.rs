@@ -7,7 +7,6 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use windlass_common::exit::Exit;
-use windlass_common::ids::WorkerId;
 use windlass_common::records::Decision;
 use windlass_transport::Role;
 
@@ -91,10 +90,10 @@ pub(crate) fn mark_if_permanent(failure: Failure, run: &Path) -> Failure {
     Failure { exit: if is_permanent { Exit::Repeats } else { failure.exit }, ..failure }
 }
 
-/// Waits until rank 0 has created this rank's identity in the current launch.
-pub(crate) async fn wait_for_identity(run: &Path, rank: &Rank, within: Duration) -> Outcome<()> {
+/// Waits until rank 0 has created the identity of one of this rank's processes in the current launch.
+pub(crate) async fn wait_for_identity(run: &Path, rank: &Rank, role: Role, within: Duration) -> Outcome<()> {
     let directory = run.join(identities::SHARED_DIRECTORY);
-    let file = identities::file(&directory, Role::Worker(WorkerId(rank.rank)));
+    let file = identities::file(&directory, role);
     let deadline = Instant::now() + within;
     loop {
         let found = fs::read_to_string(directory.join(identities::LAUNCH_FILE)).ok();

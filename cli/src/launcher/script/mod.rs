@@ -51,7 +51,8 @@ pub(super) struct Script {
     workers: Vec<WorkerId>,
     /// This launcher's place on the machine, under `windlass join`.
     local_rank: Option<LocalRank>,
-    modules_file: Option<PathBuf>,
+    /// The variables that every process gets.
+    environment: Vec<(OsString, OsString)>,
     sockets: Sockets,
     requests: Arc<Requests>,
     evaluator: Option<ScriptEvaluator>,
@@ -76,7 +77,7 @@ impl ScriptWorkers {
     ) -> Outcome<Self> {
         let node = options.node.as_ref();
         let workers =
-            node.map_or_else(|| plan.cluster.worker_ids().collect(), |node| vec![WorkerId(node.rank.rank)]);
+            node.map_or_else(|| plan.cluster.worker_ids().collect(), |node| Vec::from_iter(node.worker()));
         let directory = tempfile::Builder::new().prefix("windlass-").tempdir();
         let directory =
             directory.or_fail(Exit::System, "could not create a directory for the script's sockets")?;
@@ -87,12 +88,14 @@ impl ScriptWorkers {
         let requests = Arc::new(Requests::new(run, &plan.cluster, options.restarts));
         let sockets = Sockets::listen(directory.path(), &hello, &workers, &requests)?;
         let (command, local_rank) = (command.to_vec(), node.map(Node::local_rank));
+        let modules = options.modules_file.iter().map(|file| (MODULES_VARIABLE.into(), file.into()));
+        let environment = node.into_iter().flat_map(Node::environment).chain(modules).collect();
         let script = Script {
             command,
             hello,
             workers,
             local_rank,
-            modules_file: options.modules_file,
+            environment,
             sockets,
             requests,
             evaluator: None,
@@ -196,7 +199,7 @@ impl Script {
         let mut environment =
             resources::environment(self.local_rank.unwrap_or(LocalRank::new(worker.0, self.hello.size)));
         environment.push((SOCKET_VARIABLE.into(), socket.into()));
-        environment.extend(self.modules_file.iter().map(|file| (MODULES_VARIABLE.into(), file.into())));
+        environment.extend(self.environment.clone());
         environment.push((SEED_VARIABLE.into(), self.hello.seed.to_string().into()));
         // Otherwise Python buffers what it prints to a pipe, and each worker iterates over a set in another order.
         let defaults = [("PYTHONUNBUFFERED", 1), ("PYTHONHASHSEED", self.hello.seed % (1 << 32))];

@@ -116,7 +116,7 @@ impl Coordinator {
     fn give_up_stalled(&mut self, now: Time, out: &mut Vec<Effect>) {
         let deadline = self.plan.cluster.stall_deadline_s;
         let stalled = self.shard_reports.holding().find(|(id, since)| {
-            let since = |w: &Worker| w.stepped.max(*since);
+            let since = |w: &Worker| w.stepped.max(w.transferred).max(*since);
             if self.workers.get(id).is_some_and(|w| self.is_idle(w)) {
                 return false;
             }

@@ -133,10 +133,11 @@ impl Coordinator {
             return;
         }
         let since = *self.ending.get_or_insert(now);
+        let transferred = self.workers.values().map(|worker| worker.transferred).fold(since, Time::max);
         let is_finished = self.has_all();
         if !is_finished && now >= since.plus_seconds(FINISHED_WITHIN_S) {
             self.fail(format!("{left} left before training finished"), out);
-        } else if now >= since.plus_seconds(deadline.max(FINISHED_WITHIN_S)) {
+        } else if now >= transferred.plus_seconds(deadline.max(FINISHED_WITHIN_S)) {
             // These workers are connected and do not leave. The result need not wait for them.
             for (id, worker) in self.workers.iter_mut().filter(|(_, w)| w.is_active()) {
                 worker.state = WorkerState::Dead;

@@ -5,7 +5,7 @@ use windlass_common::ids::{ClientId, MembershipVersion, ServerId, ShardId, Step,
 use windlass_common::plan::Plan;
 use windlass_common::records::Placed;
 use windlass_common::wire::{
-    Body, Entry, Member, Meter, Order, Question, RankNotice, Report, Stop, Task, WorkerReport,
+    Body, Entry, Member, Meter, Order, Question, RankNotice, Report, Stop, Task, Traffic, WorkerReport,
 };
 
 use super::checkpoints::Complete;
@@ -60,11 +60,11 @@ pub enum Event {
         step: Step,
         /// Steps that it has made by itself between pushes.
         local_steps: u64,
-        /// Bytes that it has sent to all servers.
-        bytes_up: u64,
-        /// Bytes that it has received from them.
-        bytes_down: u64,
+        /// What it has measured on its connections.
+        traffic: Traffic,
     },
+    /// Another piece of a shard's result has arrived.
+    ResultArriving,
     /// The script of a worker has measured something.
     Metrics {
         /// Its control stream.

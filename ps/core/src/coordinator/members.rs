@@ -9,12 +9,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use windlass_common::ids::{Incarnation, Sequence, ShardId, Stage, Step, WorkerId};
 use windlass_common::plan::Membership;
-use windlass_common::wire::{Body, Member, Order, Phase, Reject, Resume, Task, WorkerReport, WorkerState};
+use windlass_common::wire::{
+    Body, Member, Order, Phase, Reject, Resume, Task, Traffic, WorkerReport, WorkerState,
+};
 
 use super::publishing::Publishing;
 use super::{Coordinator, Effect};
 use crate::rules::{self, Apply, Rejoin};
 use crate::{SessionId, Time};
+
+/// This many bytes between two heartbeats are a transfer in progress, which no timeout interrupts.
+const TRANSFER_BYTES_MIN: u64 = 128 << 10;
 
 /// A worker, as the coordinator knows it.
 #[derive(Debug)]
@@ -50,8 +55,9 @@ pub(super) struct Worker {
     pub(super) stepped: Time,
     /// Steps that it says it has made by itself between pushes.
     local_steps: u64,
-    /// Bytes that it says it has sent and received.
-    pub(super) bytes: (u64, u64),
+    /// What it has measured on its connections, and when they last carried a transfer.
+    pub(super) traffic: Option<Traffic>,
+    pub(super) transferred: Time,
     /// What its script measures, by name.
     pub(super) metrics: BTreeMap<String, f64>,
     pub(super) lost_at: Time,
@@ -92,7 +98,8 @@ impl Worker {
             step: Step(0),
             stepped: now,
             local_steps: 0,
-            bytes: (0, 0),
+            traffic: None,
+            transferred: Time(0),
             metrics: BTreeMap::new(),
             lost_at: now,
             why_lost: String::new(),
@@ -214,7 +221,7 @@ impl Coordinator {
             finished: worker.finished,
             pending: Some(Pending::default()),
             report: worker.report,
-            bytes: worker.bytes,
+            traffic: worker.traffic,
             ..Worker::expected(now)
         };
         let is_done = worker.is_done || worker.has_finished();
@@ -403,7 +410,7 @@ impl Coordinator {
         now: Time,
         session: SessionId,
         (step, local_steps): (Step, u64),
-        bytes: (u64, u64),
+        traffic: Traffic,
         out: &mut Vec<Effect>,
     ) {
         let Some(id) = self.worker_at(session) else { return };
@@ -413,7 +420,12 @@ impl Coordinator {
             out.push(Effect::Membership { worker: id, what: "is responding again".into() });
         }
         worker.heard = Some(now);
-        worker.bytes = bytes;
+        let total = |traffic: Traffic| traffic.bytes_up.saturating_add(traffic.bytes_down);
+        if total(traffic).saturating_sub(worker.traffic.replace(traffic).map_or(0, total))
+            >= TRANSFER_BYTES_MIN
+        {
+            worker.transferred = now;
+        }
         if (worker.step, worker.local_steps) != (step, local_steps) {
             (worker.step, worker.local_steps, worker.stepped) = (step, local_steps, now);
         }

@@ -336,9 +336,10 @@ impl Coordinator {
             Event::Rank { session, notice } => self.rank_noticed(session, notice, out),
             Event::WorkerDone { session } => self.worker_done(now, session, out),
             Event::WorkerLeft { session, report } => self.worker_left(now, session, report, out),
-            Event::Heartbeat { session, step, local_steps, bytes_up, bytes_down } => {
-                self.heard(now, session, (step, local_steps), (bytes_up, bytes_down), out)
+            Event::Heartbeat { session, step, local_steps, traffic } => {
+                self.heard(now, session, (step, local_steps), traffic, out)
             }
+            Event::ResultArriving => self.finishing = self.finishing.map(|_| now),
             Event::Metrics { session, metrics } => self.measured(session, metrics, out),
             Event::Exited { session, worker, process, how } => {
                 self.exited(now, session, worker, process, &how, out)

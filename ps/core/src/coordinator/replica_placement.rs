@@ -191,10 +191,15 @@ impl Coordinator {
         Ok(Some(Placed { lineage: self.lineage, placement, from, drained: before.drained.clone() }))
     }
 
+    /// The connected servers that may get shards.
+    fn candidates<'a>(&'a self, drained: &'a [ServerId]) -> impl Iterator<Item = ServerId> + 'a {
+        let servers = self.servers.keys().copied();
+        servers.filter(|server| self.plan.cluster.may_own_shards(*server) && !drained.contains(server))
+    }
+
     /// The standby of a shard is the next server that is there.
     fn placement_for(&self, primaries: Vec<ServerId>, drained: &[ServerId]) -> Vec<Replicas> {
-        let there = self.servers.keys().copied();
-        let there: Vec<ServerId> = there.filter(|server| !drained.contains(server)).collect();
+        let there = Vec::from_iter(self.candidates(drained));
         let replicas = |primary| {
             let after = there.iter().find(|server| **server > primary);
             let standby = after.or(there.first()).copied().filter(|server| *server != primary);
@@ -332,7 +337,7 @@ impl Coordinator {
         let shards = (0..).map(ShardId).zip(&self.placement);
         let bare =
             shards.filter(|(_, replicas)| replicas.primary == server).find(|(s, _)| !self.full.contains(s));
-        let others = self.servers.keys().filter(|s| **s != server && !self.drained.contains(s)).count();
+        let others = self.candidates(&self.drained).filter(|other| *other != server).count();
         let reason = if self.plan.cluster.replicas == 0 {
             "its shards have no standbys; hint: start the run with `--replicas 1`".into()
         } else if server == ServerId(0) {

@@ -107,8 +107,10 @@ impl Coordinator {
             step: w.step,
             silent_us: w.heard.map(|heard| now.0.saturating_sub(heard.0)),
             staleness: self.progress.staleness(worker),
-            bytes_up: w.bytes.0,
-            bytes_down: w.bytes.1,
+            bytes_up: w.traffic.map_or(0, |traffic| traffic.bytes_up),
+            bytes_down: w.traffic.map_or(0, |traffic| traffic.bytes_down),
+            round_trip_us: w.traffic.map(|traffic| traffic.round_trip_us),
+            packet_loss: w.traffic.map(|traffic| traffic.packet_loss),
             clients: clients.get(worker.index()).map_or(0, |its| its.len() as u32),
         });
         let rounds = self.rounds.as_ref().map_or(0, Rounds::closed);

@@ -98,6 +98,7 @@ fn plan(seed: u64, rng: &mut Rng, workers: u32) -> Plan {
         mode: Mode::Sync { backup: 0 },
         cluster: Cluster {
             servers,
+            dedicated: false,
             shards_per_server,
             replicas: 0,
             workers,

@@ -1,9 +1,15 @@
 //! Decides how large the chunks of a call are, and which elements each one holds.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use windlass_common::placement::BLOCK;
 use windlass_common::wire::{CHUNK_BYTES_MAX, CHUNK_ELEMENTS_MAX, NOTE_BYTES_MAX, SEGMENTS_MAX, WINDOW_MAX};
+
+/// The chunks in flight to a nearby server. These 4 MiB are half of a connection's window within a node, so other
+/// streams always have room.
+const WINDOW_MIN: u32 = 8;
+const LINK_BYTES_PER_S: f64 = 1e9 / 8.0;
 
 /// The sizes of chunks, and how many are in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,14 +42,15 @@ impl Span {
 }
 
 impl Chunking {
-    /// The sizes for a run. With up to 8 shards per server, a call has at most 4 MiB in flight to each server. That
-    /// is half of a connection's window, so other streams always have room.
-    pub fn new(shards_per_server: u32) -> Self {
+    /// The sizes for a worker whose servers are this far away. Its window covers two round trips at 1 Gbit/s, so the
+    /// members of a call may have different windows.
+    pub fn new(shards_per_server: u32, round_trip: Duration) -> Self {
+        let chunks = (2.0 * round_trip.as_secs_f64() * LINK_BYTES_PER_S / f64::from(CHUNK_BYTES_MAX)) as u32;
         Self {
             elements: CHUNK_ELEMENTS_MAX as usize,
             first_bytes: NOTE_BYTES_MAX,
             bytes: CHUNK_BYTES_MAX as usize,
-            window: (WINDOW_MAX as u32 / shards_per_server).max(1),
+            window: (chunks.clamp(WINDOW_MIN, WINDOW_MAX) / shards_per_server).max(1),
         }
     }
 
@@ -94,7 +101,7 @@ mod tests {
     proptest! {
         #[test]
         fn every_element_is_in_one_chunk(lengths in prop::collection::vec(0..500_usize, 0..12), is_coded: bool) {
-            let chunks = Chunking { elements: 128, ..Chunking::new(1) }.cut(&lengths, is_coded);
+            let chunks = Chunking { elements: 128, ..Chunking::new(1, Duration::ZERO) }.cut(&lengths, is_coded);
             let covered = chunks.iter().flatten().flat_map(Span::flat);
             prop_assert!(covered.eq(0..lengths.iter().sum()));
             for (index, chunk) in chunks.iter().enumerate() {
@@ -107,7 +114,13 @@ mod tests {
 
     #[test]
     fn a_coded_chunk_has_a_bounded_number_of_segments() {
-        let chunks = Chunking::new(1).cut(&[1; SEGMENTS_MAX + 1], true);
+        let chunks = Chunking::new(1, Duration::ZERO).cut(&[1; SEGMENTS_MAX + 1], true);
         assert_eq!(Vec::from_iter(chunks.iter().map(Vec::len)), [SEGMENTS_MAX, 1]);
+    }
+
+    #[test]
+    fn the_window_grows_with_the_round_trip_time() {
+        let window = |(shards, ms)| Chunking::new(shards, Duration::from_millis(ms)).window;
+        assert_eq!([(1, 0), (2, 0), (32, 0), (1, 80), (1, 150), (4, 900)].map(window), [8, 4, 1, 38, 64, 16]);
     }
 }

@@ -128,8 +128,7 @@ impl Run {
                 session,
                 step: Step(4),
                 local_steps: 0,
-                bytes_up: 1,
-                bytes_down: 1,
+                traffic: Default::default(),
             });
         }
     }

@@ -234,3 +234,24 @@ fn who_went_with_a_server_is_settled_where_workers_come_and_go() {
     };
     assert_eq!(run.effects.iter().filter(|e| is_told(e)).count(), SERVERS as usize);
 }
+
+#[test]
+fn a_server_that_only_coordinates_gets_no_shard_and_no_standby() {
+    let mut plan = plan();
+    (plan.cluster.servers, plan.cluster.dedicated) = (SERVERS + 1, true);
+    assert_eq!(
+        plan.cluster.replica_placement(),
+        [replicas(1, Some(2)), replicas(2, Some(3)), replicas(3, Some(1))]
+    );
+    let owned = |server| Vec::from_iter(plan.cluster.shards_of(ServerId(server)).map(|shard| shard.0));
+    assert_eq!([0, 1, 3].map(owned), [vec![], vec![0], vec![2]]);
+    let mut run = Joining::of(plan);
+    run.server(100, 0, Vec::new());
+    run.server(101, 1, all(0));
+    run.server(103, 3, all(2));
+    run.seconds(SEATED_WITHIN_S);
+    assert_eq!(
+        run.placed().unwrap().placement,
+        [replicas(1, Some(3)), replicas(3, Some(1)), replicas(3, Some(1))]
+    );
+}
