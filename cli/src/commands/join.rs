@@ -27,9 +27,8 @@ pub(super) async fn run(flags: &JoinFlags, given: Given, started: SystemTime) ->
     let config = RunConfig::new(&flags.train.source, given)?.with_init_from(flags.train.init_from.clone());
     let config = config.with_server_nodes(flags.server_nodes.unwrap_or(0));
     let server_nodes = config.server_nodes();
-    let [size, size_max] = [config.specified_workers(), config.specified_workers_max()]
-        .map(|workers| workers.map(|workers| workers.saturating_add(server_nodes)));
-    let rank = Rank::find(|name| std::env::var(name).ok(), size, size_max)?;
+    let (workers, workers_max) = (config.specified_workers(), config.specified_workers_max());
+    let rank = Rank::find(|name| std::env::var(name).ok(), workers, workers_max, server_nodes)?;
     let config = config.with_ranks(rank.size)?;
     let rendezvous = Rendezvous::new(flags.coordinator.as_deref(), &flags.identity, flags.host.as_deref())?;
     let congestion_control =

@@ -268,7 +268,7 @@ mod tests {
         };
         assert_eq!(
             [0, 1, 2, 3, 4].map(roles),
-            ["server 0 and worker 0", "worker 1", "server 1", "server 2", "worker 2"]
+            ["server-0 and worker-0", "worker-1", "server-1", "server-2", "worker-2"]
         );
     }
 

@@ -72,16 +72,18 @@ impl LocalRank {
 }
 
 impl Rank {
-    /// Reads the rank through `variable`. `size` overrides the environment. `size_max` allows higher ranks, for an
-    /// elastic run.
+    /// Reads the rank through `variable`. `workers` overrides the environment. `workers_max` allows higher ranks, for
+    /// an elastic run. Neither counts the server nodes.
     ///
     /// # Errors
     /// If the rank or the size is missing or invalid.
     pub(crate) fn find(
         variable: impl Fn(&str) -> Option<String>,
-        size: Option<u32>,
-        size_max: Option<u32>,
+        workers: Option<u32>,
+        workers_max: Option<u32>,
+        server_nodes: u32,
     ) -> Outcome<Self> {
+        let [size, size_max] = [workers, workers_max].map(|count| Some(count?.saturating_add(server_nodes)));
         let variable = |name: &str| variable(name).filter(|text| !text.is_empty());
         let number = |name: &str| -> Outcome<Option<u32>> {
             let Some(text) = variable(name) else { return Ok(None) };
@@ -105,7 +107,8 @@ impl Rank {
                 .with_hint("use `srun windlass join`"));
         }
         let rank = number(name)?.unwrap_or_default();
-        let mut found = size.map(|size| ("--workers", size));
+        let flags = if server_nodes == 0 { "--workers" } else { "--workers plus --server-nodes" };
+        let mut found = size.map(|size| (flags, size));
         for &name in scheduler.sizes {
             found = found.or(number(name)?.map(|size| (name, size)));
         }
@@ -166,7 +169,7 @@ mod tests {
                 .split(' ')
                 .find_map(|pair| Some(pair.strip_prefix(name)?.strip_prefix('=')?.to_owned()))
         };
-        Rank::find(variable, size, size_max).map_err(|failure| failure.to_string())
+        Rank::find(variable, size, size_max, 0).map_err(|failure| failure.to_string())
     }
 
     fn place(environment: &str, size: Option<u32>) -> (u32, u32) {
@@ -182,6 +185,14 @@ mod tests {
         assert_eq!(place("JOB_COMPLETION_INDEX=1", Some(2)), (1, 2));
         assert_eq!(place("WINDLASS_RANK=1 WINDLASS_SIZE=2", None), (1, 2));
         assert_eq!(find("WINDLASS_RANK=4", Some(3), Some(6)).unwrap().size, 3);
+    }
+
+    #[test]
+    fn server_nodes_are_ranks_in_addition_to_the_workers() {
+        let find =
+            |rank: &str| Rank::find(|name| (name == "WINDLASS_RANK").then(|| rank.into()), Some(2), None, 1);
+        assert_eq!(find("2").unwrap().size, 3);
+        assert!(find("3").unwrap_err().to_string().contains("--workers plus --server-nodes is 3"));
     }
 
     #[test]
