@@ -250,7 +250,7 @@ async fn contradicting_limits_are_refused_when_the_endpoint_is_made() {
     let run = Run::with(Limits { connections: 1000, ..Limits::default() });
     let text = Endpoint::bind(loopback(), &run.server, &run.limits).unwrap_err().to_string();
     assert!(
-        text.starts_with("1000 connections with windows of 128 MiB each could hold 128000 MiB"),
+        text.starts_with("1000 connections with windows of 104 MiB each could hold 104000 MiB"),
         "{text}"
     );
 }
