@@ -22,7 +22,7 @@ import networks
 from networks import Network
 
 SCRIPT = Path(__file__).resolve().with_name("timed_steps.py")
-TIMEOUT_S = 600
+TIMEOUT_S = 300
 # The receiver of the competing flow prints how many bytes have arrived in each second.
 RECEIVER = """
 import socket, time

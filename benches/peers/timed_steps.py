@@ -5,6 +5,7 @@
 `sizes.py` starts it, as a rank of DDP or as a worker of Windlass with that `share=`.
 """
 
+import os
 import statistics
 import sys
 import time
@@ -46,7 +47,9 @@ def main(way: Any, millions: int, steps: int) -> None:
         seconds.append(time.perf_counter() - began)
     print(f"seconds per step: {statistics.median(seconds[WARM_UP_STEPS:])}", flush=True)
     if way == "ddp":
-        torch.distributed.destroy_process_group()
+        # On a lossy link, gloo can hang while it shuts down.
+        torch.distributed.barrier()
+        os._exit(0)
     else:
         windlass.torch.finish(model)
 
