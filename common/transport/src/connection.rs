@@ -100,6 +100,12 @@ impl Connection {
         self.inner.set_receive_window(bytes.into());
     }
 
+    /// Sets how many bytes may be written before the peer has acknowledged them. At first the
+    /// [`Limits`](crate::Limits) say it.
+    pub fn set_send_window(&self, bytes: u64) {
+        self.inner.set_send_window(bytes);
+    }
+
     /// Sets how many streams the peer may have open at once. At first the [`Limits`](crate::Limits) say it.
     pub fn set_streams_max(&self, count: u32) {
         self.inner.set_max_concurrent_bi_streams(count.into());

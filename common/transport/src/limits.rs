@@ -40,6 +40,9 @@ pub struct Limits {
     /// trips of 150 ms at 1 Gbit/s. A peer grants credit in eighths of its windows, which on a slow link can be a minute
     /// apart. With less than seven eighths of those, a writer never waits for credit unless the peer stops reading.
     pub send_window: u64,
+    /// The size to which the endpoint's owner shrinks each receive and send window by the time all connections are
+    /// open. Default `None`, for windows that keep their size.
+    pub window_when_full: Option<u64>,
     /// Bytes that the windows of all connections may add up to, checked when an endpoint is made. Default 16
     /// GiB.
     pub window_memory: u64,
@@ -71,6 +74,7 @@ impl Default for Limits {
             receive_window: 64 * MIB,
             first_window: 64 * MIB,
             send_window: 40 * MIB,
+            window_when_full: None,
             window_memory: 16 * 1024 * MIB,
             socket_buffer: 4 * 1024 * 1024,
             mtu: 6_500,
@@ -152,7 +156,8 @@ impl Limits {
     }
 
     fn check_window_memory(&self) -> Result<(), LimitsError> {
-        let per_connection = self.receive_window.saturating_add(self.send_window);
+        let when_full = |window: u64| window.min(self.window_when_full.unwrap_or(window));
+        let per_connection = when_full(self.receive_window).saturating_add(when_full(self.send_window));
         let total = per_connection.saturating_mul(self.connections as u64);
         if total > self.window_memory {
             let (connections, limit) = (self.connections, self.window_memory);
@@ -181,6 +186,10 @@ mod tests {
             (
                 Limits { connections: 158, ..Limits::default() },
                 "could hold 16432 MiB, but window_memory is 16384",
+            ),
+            (
+                Limits { connections: 1025, window_when_full: Some(8 * MIB), ..Limits::default() },
+                "could hold 16400 MiB, but window_memory is 16384",
             ),
             (Limits { mtu: 6_551, ..Limits::default() }, "mtu is 6551, but must be from 1200 to 6550"),
             (

@@ -5,9 +5,9 @@ use windlass_common::plan::Plan;
 use windlass_transport::{Connection, Endpoint, Limits};
 
 const MIB: u64 = 1 << 20;
-/// Bytes that a peer on this machine may send before the server has read them. Others may always send as many.
-const RECEIVE_WINDOW: u32 = 8 << 20;
-/// The most for a peer on another machine, and what all of them together may send while each has more than the least.
+/// The size of the receive and send windows for a peer on this machine, and the least for any other.
+const WINDOW: u32 = 8 << 20;
+/// The most for a peer on another machine, and the sum for all of them while each has more than the least.
 const FAR_WINDOW_MAX: u32 = 64 << 20;
 const FAR_WINDOWS: u32 = 2 << 30;
 /// Workers in a plan up to which each peer on this machine gets a socket of its own.
@@ -36,10 +36,16 @@ pub fn limits() -> Limits {
         local_stream_window: 4 * MIB,
         receive_window: FAR_WINDOW_MAX.into(),
         first_window: (AHEAD_LEAST - NOTED) as u64,
-        // The table below reduces the windows as connections are added, and replies share their payloads.
-        window_memory: u64::MAX,
+        window_when_full: Some(WINDOW.into()),
+        window_memory: 32 * 1024 * MIB,
         ..Limits::default()
     }
+}
+
+/// The receive and send windows for a peer on another machine, while this many connections are open.
+fn far_windows(open: usize) -> (u32, u64) {
+    let share = (FAR_WINDOWS / open.next_power_of_two() as u32).clamp(WINDOW, FAR_WINDOW_MAX);
+    (share, limits().send_window.min(share.into()))
 }
 
 /// Gives each peer on this machine a socket of its own, if the plan has few workers. With more workers some
@@ -83,22 +89,30 @@ impl ConnectionTable {
                 connections.retain(|c| !c.is_closed());
             }
         }
+        if connection.is_local() {
+            connection.set_send_window(WINDOW.into());
+        }
         if connection.has_lane() {
             // This peer has its own socket, so it takes nothing from the share of the others.
-            connection.set_receive_window(RECEIVE_WINDOW.min(connection.held()));
+            connection.set_receive_window(WINDOW.min(connection.held()));
             inner.laned.push(connection.clone());
             return;
         }
         inner.open.push(connection.clone());
         let open = inner.open.len();
         let share = (connection.held() as usize / open.next_power_of_two()).max(AHEAD_LEAST) - NOTED;
-        let share = RECEIVE_WINDOW.min(share as u32);
-        let far_share = (FAR_WINDOWS / open.next_power_of_two() as u32).clamp(RECEIVE_WINDOW, FAR_WINDOW_MAX);
+        let share = WINDOW.min(share as u32);
+        let (far_receive, far_send) = far_windows(open);
         // The share changes only when the number of connections has doubled. Then all connections get the new
         // one.
         let first = if (open - 1).is_power_of_two() { 0 } else { open - 1 };
         for connection in &inner.open[first..] {
-            connection.set_receive_window(if connection.is_local() { share } else { far_share });
+            if connection.is_local() {
+                connection.set_receive_window(share);
+            } else {
+                connection.set_receive_window(far_receive);
+                connection.set_send_window(far_send);
+            }
         }
     }
 
@@ -108,6 +122,22 @@ impl ConnectionTable {
         let Inner { open, laned, .. } = &mut *inner;
         for connection in open.drain(..).chain(laned.drain(..)) {
             connection.close(0, why);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_windows_fit_the_memory_limit_at_every_number_of_connections() {
+        let limits = limits();
+        limits.check().unwrap();
+        assert_eq!(far_windows(32), (64 << 20, 40 * MIB));
+        for open in 1..=limits.connections {
+            let (receive, send) = far_windows(open);
+            assert!((u64::from(receive) + send) * open as u64 <= 32 * 1024 * MIB, "{open} connections");
         }
     }
 }
