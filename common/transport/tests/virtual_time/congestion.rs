@@ -148,7 +148,10 @@ fn random_loss_barely_slows_training_and_little_is_sent_twice() {
     for mbit in [10.0, 100.0] {
         for loss in [0.0, 0.001, 0.01] {
             let (speed, dropped) = train(Path { mbit, loss, ..WAN }, Tolerant);
-            assert!(speed > 0.5 && dropped < 0.1, "{mbit} Mbit/s, {loss} loss: {speed} {dropped}");
+            // In the hardest case, retransmitting the last losses of a step takes so much of its time that even the
+            // best constant window reaches only 0.63.
+            let least = if (mbit, loss) == (100.0, 0.01) { 0.57 } else { 0.6 };
+            assert!(speed > least && dropped < 0.1, "{mbit} Mbit/s, {loss} loss: {speed} {dropped}");
         }
     }
 }
