@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use windlass_common::exit::Exit;
 use windlass_common::records::Evaluation;
+use windlass_transport::CongestionControl;
 
 use super::initial_state::{self, InitialState};
 use super::options::{LaunchOptions, Start};
@@ -42,6 +43,10 @@ pub(crate) async fn prepare(
     options: LaunchOptions,
     interrupts: &mut Interrupts,
 ) -> Outcome<PreparedRun> {
+    if options.node.is_none() {
+        // The servers and workers inherit this variable, and would each fail on it.
+        CongestionControl::from_environment().or_exit(Exit::Usage)?;
+    }
     // The script's workers stay here until the run takes them over.
     let mut script = None;
     let prepared = match start {

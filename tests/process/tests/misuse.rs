@@ -6,7 +6,7 @@ use std::net::UdpSocket;
 use std::path::Path;
 use std::time::Duration;
 
-use windlass_process_tests::{Ended, mnist, start, text};
+use windlass_process_tests::{Ended, mnist, start, start_with, text};
 
 const SOON: Duration = Duration::from_secs(120);
 
@@ -18,6 +18,16 @@ fn windlass(arguments: &str, folder: &Path) -> Ended {
 /// `windlass train` on this data; the run never begins.
 fn train_on(data: &Path, arguments: &str, folder: &Path) -> Ended {
     windlass(&format!("train --quiet --data {} {arguments}", text(data)), folder)
+}
+
+#[test]
+fn an_unknown_congestion_control_is_rejected_before_the_run_is_created() {
+    let folder = tempfile::tempdir().unwrap();
+    let (environment, data) = ([("WINDLASS_CONGESTION_CONTROL", "reno")], mnist());
+    start_with(&environment, "windlass", &["train", "--data", text(&data)], folder.path())
+        .end(SOON)
+        .failed(2, &["tolerant, cubic or bbr"]);
+    assert!(!folder.path().join("runs").exists());
 }
 
 #[test]
