@@ -157,6 +157,20 @@ model.fit(X, Y, verbose=0, callbacks=[windlass.keras.Share()])
     assert "its gradients were not averaged" in train(workspace, source, "--workers 1", code=5).stderr
 
 
+@requires("torch")
+@pytest.mark.parametrize("omitted", [1, pytest.param(0, marks=slow), pytest.param(None, marks=slow)])
+def test_a_fit_without_the_callback_warns(workspace, omitted):
+    source = f"""
+model = mlp("sgd")
+for training in range(2):
+    shared = [] if training == {omitted} else [windlass.keras.Share()]
+    model.fit(*windlass.shard(X, Y), verbose=0, callbacks=shared)
+    model.evaluate(X, Y, verbose=0)
+"""
+    warnings = train(workspace, source, "--workers 2").stderr.count("without windlass.keras.Share")
+    assert warnings == (omitted is not None)
+
+
 @pytest.mark.parametrize("mode", ["sync", pytest.param("async", marks=slow)])
 @pytest.mark.parametrize("backend", [JAX, TENSORFLOW])
 def test_divergence_fails_the_run(workspace, backend, mode):

@@ -10,6 +10,9 @@ from . import _fit
 
 __all__ = ["Share"]
 
+if not is_alone():
+    _fit.warn_about_unshared_fits()
+
 
 class Share(keras.callbacks.Callback):  # type: ignore[misc]
     """A callback that makes all workers train one model. Its position among the callbacks does not matter.

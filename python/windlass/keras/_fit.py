@@ -37,6 +37,22 @@ def attach(model: Any, batch_size: int, evaluate: Evaluate) -> None:
     callbacks._async_train = False
 
 
+def warn_about_unshared_fits() -> None:
+    """Makes `fit` warn if `Share` is not among its callbacks, which is easy to forget in a second call."""
+    on_train_begin = keras.callbacks.CallbackList.on_train_begin
+
+    def check_and_begin(callbacks: Any, logs: Any = None) -> None:
+        is_shared = any(isinstance(callback, _First) for callback in callbacks.callbacks)
+        if not is_shared and world_size() > 1:
+            warn(
+                "fit() was called without windlass.keras.Share, so each worker trains alone on its own data",
+                hint="add windlass.keras.Share() to every fit() that the workers run together",
+            )
+        on_train_begin(callbacks, logs)
+
+    keras.callbacks.CallbackList.on_train_begin = check_and_begin
+
+
 class _Last(keras.callbacks.Callback):  # type: ignore[misc]
     """Runs after the script's callbacks, and sees what they have done."""
 
