@@ -48,6 +48,12 @@ def restarting(client: Client, launcher: Launcher) -> Client:
     return cast(Client, _RestartingClient(client, launcher))
 
 
+_LOOP_HINT = (
+    "to continue from the checkpoint, loop over windlass.epochs() or windlass.steps(), and create all "
+    "optimizers before that loop"
+)
+
+
 class Connection:
     """A script's membership in a run."""
 
@@ -104,14 +110,9 @@ class Connection:
         if self.launcher.keeps_checkpoints and is_main and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
             signal.signal(signal.SIGTERM, on_sigterm)
 
-    def start_over(self, reason: str) -> NoReturn:
+    def start_over(self, reason: str, hint: str = _LOOP_HINT) -> NoReturn:
         """Restarts the script, which then skips nothing."""
-        warn(
-            f"{reason}, so it starts again from its first step",
-            hint="to continue from the checkpoint, loop over windlass.epochs() or windlass.steps(), and "
-            "create "
-            "all optimizers before that loop",
-        )
+        warn(f"{reason}, so it starts again from its first step", hint=hint)
         self.launcher.restart(start_over=True)
 
     def diverge(self, problem: str) -> NoReturn:

@@ -80,6 +80,57 @@ for training in range(trainings):
     results.update(model.state_dict(prefix=f"{{training}}."))
 faults.save(results)
 """
+# Its argument is the way in which a frozen target network is refreshed, in the middle of each epoch.
+TARGET_NETWORK = f"""{IMPORTS}
+import sys
+model = nn.ModuleDict({{"online": network(), "target": network(seed=1).requires_grad_(False)}})
+optimizer = sgd(model.online)
+rows = range(windlass.rank(), 120, 2)
+loader = torch.utils.data.DataLoader(torch.utils.data.Subset(dataset(120), rows), 10)
+loader = windlass.torch.join(model, optimizer, loader, partition=False, share="updates")
+for epoch in range(3):
+    for batch, (x, y) in enumerate(loader):
+        train(model.online, optimizer, [(x, y - model.target(x))])
+        if batch == 3 and sys.argv[1] == "load":
+            model.target.load_state_dict(model.online.state_dict())
+        elif batch == 3:
+            for target, online in zip(model.target.parameters(), model.online.parameters()):
+                target.copy_(online.data)
+windlass.torch.finish(model)
+faults.save(model.state_dict())
+"""
+# Each step adds 0.01 to `rising`. The test inserts what the script does to the frozen parameters.
+FROZEN = f"""{IMPORTS}
+model = nn.ModuleDict({{"head": nn.ParameterDict({{"rising": torch.zeros(3)}}), "frozen": network()}})
+model.frozen.requires_grad_(False)
+pretrained = network(seed=1).state_dict()
+optimizer = torch.optim.SGD(model.head.parameters(), lr=0.01)
+loader = torch.utils.data.DataLoader(range(20))
+loader = windlass.torch.join(model, optimizer, loader, share="updates")
+steps = 0
+for epoch in range(4):
+    for _ in loader:
+        EDIT
+        optimizer.zero_grad()
+        (-model.head.rising).sum().backward()
+        optimizer.step()
+        steps += 1
+results = copy.deepcopy(model.frozen.state_dict(prefix="training."))
+windlass.torch.finish(model)
+faults.save({{**results, **model.frozen.state_dict(prefix="final."), "rising": model.head.rising.data}})
+"""
+MANUAL_UPDATES = f"""{IMPORTS}
+model = network()
+optimizer = sgd(model)
+loader = windlass.torch.join(model, optimizer, LOADER, share=SHARE)
+for epoch in range(2):
+    for x, y in loader or batches():
+        model.zero_grad()
+        loss(model, x, y).backward()
+        for parameter in model.parameters():
+            parameter.data -= 0.1 * parameter.grad
+windlass.torch.finish(model)
+"""
 # Has frozen, integer and tied tensors, and a buffer that is not saved.
 ASSORTED_MODEL = """
 def build(seed):
@@ -188,6 +239,131 @@ def test_loading_clamping_and_restoring_weights_take_effect(workspace, flags, sh
         np.testing.assert_array_equal(result["second.rising"], best)
         np.testing.assert_array_equal(result["second.idle"], 0)
     np.testing.assert_array_equal(workspace.model()["rising"], best)
+
+
+@pytest.mark.parametrize("refresh", ["load", "copy"])
+def test_fedavg_with_a_target_network_matches_one_process(workspace, refresh):
+    trial = Trial(workspace, [*workspace.write(TARGET_NETWORK), refresh])
+    trial.run("--workers 2 --mode fedavg")
+    server = torch.nn.ModuleDict({"online": network(), "target": network(seed=1).requires_grad_(False)})
+    clients, examples = [copy.deepcopy(server) for _ in range(2)], dataset(120)
+    optimizers = [sgd(client.online) for client in clients]
+    for _ in range(3):
+        for rank, (client, optimizer) in enumerate(zip(clients, optimizers, strict=True)):
+            client.load_state_dict(server.state_dict())
+            for batch, rows in enumerate(torch.arange(rank, 120, 2).split(10)):
+                x, y = examples[rows]
+                train(client.online, optimizer, [(x, y - client.target(x))])
+                if batch == 3:
+                    client.target.load_state_dict(client.online.state_dict())
+        first, second = (client.state_dict() for client in clients)
+        server.load_state_dict({name: (first[name] + second[name]) / 2 for name in first})
+        if refresh == "load":
+            server.target.load_state_dict(clients[0].target.state_dict())
+    for name, tensor in server.state_dict().items():
+        np.testing.assert_allclose(trial.result(1)[name], tensor, atol=1e-5, rtol=0, err_msg=name)
+
+
+def run_frozen(workspace, edit, flags, tolerance=0):
+    """Returns the workers' results, whose frozen parameters must be the pretrained ones."""
+    trial = Trial(workspace, workspace.write(FROZEN.replace("EDIT", edit)))
+    trial.run(f"--workers 2 {flags}")
+    results = [trial.result(rank) for rank in range(2)]
+    for result in results:
+        for prefix in "training.", "final.":
+            for name, tensor in network(seed=1).state_dict(prefix=prefix).items():
+                np.testing.assert_allclose(result[name], tensor, atol=tolerance, rtol=0, err_msg=name)
+    return results
+
+
+def test_frozen_parameters_that_only_rank_0_loads_reach_every_worker(workspace):
+    edit = "if (steps, windlass.rank()) == (0, 0): model.frozen.load_state_dict(pretrained)"
+    run_frozen(workspace, edit, "--mode fedavg")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--mode fedasync",
+        "--mode fedavg --optimizer fedadam",
+        "--mode diloco --sync-every 5 --pull-codec bf16 --push-codec int8",
+    ],
+)
+def test_frozen_parameters_stay_exact(workspace, flags):
+    # fedasync reconstructs a client's model from a difference, which rounds the loaded weights.
+    tolerance = 1e-7 if "fedasync" in flags else 0
+    run_frozen(workspace, "if steps == 0: model.frozen.load_state_dict(pretrained)", flags, tolerance)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", ["", "--pull-codec f16"])
+def test_loading_a_part_keeps_the_local_steps_of_the_rest(workspace, flags):
+    edit = "if steps % 5 == 3: model.load_state_dict(network(seed=1).state_dict(prefix='frozen.'), False)"
+    # Only worker 1 contributes, so that the loss of its steps shows.
+    edit += "\n        optimizer.param_groups[0]['lr'] = 0.01 * windlass.rank()"
+    for result in run_frozen(workspace, edit, f"--mode sync --sync-every 5 {flags}"):
+        np.testing.assert_allclose(result["rising"], 0.2, atol=1e-5)
+
+
+@pytest.mark.slow
+def test_a_part_can_be_loaded_while_a_push_is_in_flight(workspace):
+    edit = "if steps % 5 == 0: model.frozen.load_state_dict(pretrained)"
+    for result in run_frozen(workspace, edit, "--mode diloco --sync-every 5 --in-flight 2"):
+        assert result["rising"].min() > 0.4
+
+
+@pytest.mark.slow
+def test_stale_edits_of_frozen_parameters_are_not_added_up(workspace):
+    # Worker 1 edits the parameters that it pulled before worker 0 pushed the same edit.
+    edit = """import os, time
+        if steps == 1: open(f"pushed-{windlass.rank()}", "w").close()
+        if steps == 0: open(f"joined-{windlass.rank()}", "w").close()
+        while steps == 0 and not os.path.exists(["joined-1", "pushed-0"][windlass.rank()]): time.sleep(0.01)
+        if steps == 0: model.frozen[0].bias.fill_(7)"""
+    trial = Trial(workspace, workspace.write(FROZEN.replace("EDIT", edit)))
+    trial.run("--workers 2 --mode async")
+    np.testing.assert_allclose(trial.result()["final.0.bias"], 7, atol=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("mode", "share", "loader"),
+    [
+        ("fedavg", "auto", "batches()"),
+        pytest.param("async", "auto", "batches()", marks=pytest.mark.slow),
+        pytest.param("async", "updates", "None", marks=pytest.mark.slow),
+    ],
+)
+def test_updates_without_an_optimizer_are_an_error_outside_sync(workspace, mode, share, loader):
+    source = MANUAL_UPDATES.replace("LOADER", loader).replace("SHARE", repr(share))
+    assert "without optimizer.step()" in error_of(workspace, source, f"--mode {mode} --workers 2")
+
+
+@pytest.mark.slow
+def test_updates_without_an_optimizer_warn_about_checkpoints_in_sync(workspace):
+    command = workspace.write(MANUAL_UPDATES.replace("LOADER", "batches()").replace("SHARE", "'auto'"))
+    result = workspace.run("windlass", "train", "--workers", 2, "--", *command, env=IMPORT_PATH)
+    assert re.search(r"warning: .*without optimizer.step\(\).*checkpoints", result.stderr)
+
+
+@pytest.mark.slow
+def test_a_training_that_shares_nothing_warns(workspace):
+    command = workspace.write(f"""{IMPORTS}
+model, (x, y) = network(), dataset()[:]
+windlass.torch.join(model, sgd(model), share="updates")
+for p, gradient in zip(model.parameters(), torch.autograd.grad(loss(model, x, y), model.parameters())):
+    p.data -= 0.1 * gradient
+windlass.torch.finish(model)
+""")
+    result = workspace.run("windlass", "train", "--mode", "async", "--", *command, env=IMPORT_PATH)
+    assert "ended without a step" in result.stderr
+
+
+@pytest.mark.slow
+def test_edits_between_the_backward_passes_of_a_step_are_allowed(workspace):
+    perturbed = "loss(model, x, y).backward(); model[0].bias.data += 0.01; " * 3
+    source = loop(perturbed + "train(model, optimizer, [(x, y)])")
+    Trial(workspace, workspace.write(source)).run("--workers 2 --mode fedavg")
 
 
 def test_a_slow_worker_gets_the_result_of_a_training_before_the_next_one_replaces_it(workspace):

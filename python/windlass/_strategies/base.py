@@ -1,6 +1,7 @@
 """Defines what the framework adapters ask of every strategy."""
 
 import abc
+from collections.abc import Collection
 from typing import Any
 
 import numpy as np
@@ -39,6 +40,8 @@ class Strategy(abc.ABC):
         self.is_finished = False
         # Whether the script has loaded weights that the other workers do not know about yet.
         self.has_loaded_weights = False
+        # The tensors that it has loaded then, or None for all of them.
+        self._loaded_names: set[str] | None = None
         self._is_prepared = False
         # The result of a run that has stopped at its target. The script's further steps are undone.
         self._stopped_at: Named | None = None
@@ -65,8 +68,10 @@ class Strategy(abc.ABC):
     def _prepare(self) -> None:  # noqa: B027, optional
         """Reacts to what the script has done to its model since `start`."""
 
-    def weights_loaded(self) -> None:
-        """Records that the script has loaded weights, which replace those of the run."""
+    def weights_loaded(self, names: Collection[str] | None = None) -> None:
+        """Records that the script has loaded these weights, or all, which replace those of the run."""
+        earlier = self._loaded_names if self.has_loaded_weights else set()
+        self._loaded_names = None if earlier is None or names is None else earlier.union(names)
         self.has_loaded_weights = True
 
     def before_step(self) -> None:

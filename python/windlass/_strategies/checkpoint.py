@@ -96,7 +96,10 @@ class Checkpoints:
         tensors = (variables.views(self._connection.values) if saved["fits"] else {}) | saved["tensors"]
         shapes = {name: array.shape for name, array in self._replica.read_all().items()}
         if any(shapes.get(name) != array.shape for name, array in tensors.items()):
-            self._connection.start_over("the script trains another model than before the restart")
+            self._connection.start_over(
+                "the script trains another model than before the restart",
+                hint="to continue from the checkpoint, add layers and pruning masks before join()",
+            )
         self._replica.write(tensors)
 
         def on_arrival() -> None:

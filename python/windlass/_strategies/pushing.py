@@ -1,7 +1,7 @@
 """What the strategies have in common in which the servers hold the model, and workers push to it."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import numpy as np
@@ -31,7 +31,7 @@ class Pushing(Strategy):
         self.step = 0
         self.values = connection.values
         self._point, self._board = connection.restart_point, Board(connection)
-        # The variables that have not been trained so far. A lossy codec must not change them.
+        # The parameters that have not been trained so far.
         self._frozen = {name for name, kind in replica.kinds().items() if kind is Kind.FROZEN}
         # Whether the script has been restarted, and has not taken a step since.
         self._is_catching_up = False
@@ -164,7 +164,7 @@ class Pushing(Strategy):
     def _prepare(self) -> None:
         # Any edit before the first step counts as loading, because every worker makes the same one.
         if _tree.digest(self.replica.read(self.variables.names).values()) != self._joined_digest:
-            self.has_loaded_weights = True
+            self.weights_loaded()
         if self._is_catching_up:
             self.has_loaded_weights = False
             self.load_pulled()
@@ -179,9 +179,12 @@ class Pushing(Strategy):
     def _assign_loaded_weights(self) -> None:
         if self.has_loaded_weights and not self.is_over and self.progress.target is None:
             self.has_loaded_weights = False
-            self._on_assignment()
-            if self.launcher.rank == 0:
-                self._assign()
+            self._adopt_loaded_weights()
+
+    def _adopt_loaded_weights(self) -> None:
+        self._on_assignment()
+        if self.launcher.rank == 0:
+            self._assign()
 
     def _on_assignment(self) -> None:
         """Makes the replica's current tensors those that the next push starts from."""
@@ -194,8 +197,12 @@ class Pushing(Strategy):
         """Gives the replica the parameters of the last pull."""
         self._load(self.values)
 
+    def _constant_names(self) -> Collection[str]:
+        """Returns the variables that a pull must leave alone."""
+        return ()
+
     def _load(self, flat: Flat) -> None:
-        pulled = self.variables.views(flat, without=self._frozen)
+        pulled = self.variables.views(flat, without=self._constant_names())
         for name in pulled.keys() & self.variables.statistics:
             # The sum of several workers' stale changes can overshoot.
             if name.endswith(_VARIANCES) and (pulled[name] < 0).any():

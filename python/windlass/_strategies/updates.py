@@ -37,35 +37,68 @@ class Updates(Pushing):
         self._local_steps, self._local_examples, self._last_sync = 0, 0, time.monotonic()
         self._loss: float | None = None
         self._background_push: threading.Thread | None = None
-        # The digests of the buffers that have not changed yet, or None before the first pull.
+        # The digests of unchanged buffers and frozen parameters, or None before the first pull.
         self._constants: dict[str, str] | None = None
 
     def load_pulled(self) -> None:
         if self._constants is None:
-            # A lossy codec must not round constant buffers, such as the frequencies of a rotary embedding.
-            self._constants = self._digests(self.variables.statistics if self.launcher.is_compressed else [])
-            self._frozen.update(self._constants)
+            # A lossy codec must not round constants, such as the frequencies of a rotary embedding.
+            untrained = [*self.variables.statistics, *self._stored_frozen()]
+            self._constants = self._digests(untrained if self.launcher.is_compressed else [])
         super().load_pulled()
         self.base = self.values
         if self.replica.rounds_parameters:
             # Measure the next update from the rounded parameters, so that it excludes the rounding error.
             self.base = self.variables.pack(self.replica, self.variables.empty())
 
+    def _stored_frozen(self) -> set[str]:
+        return self._frozen & self.variables.places.keys()
+
+    def _constant_names(self) -> Collection[str]:
+        return self._constants or ()
+
     def _digests(self, names: Collection[str]) -> dict[str, str]:
         return {name: _tree.digest([array]) for name, array in self.replica.read(names).items()}
 
     def _check_constants(self) -> None:
-        """Notices buffers that have changed."""
+        """Notices constants that have changed."""
         constants = self._constants or {}
         for name, _ in self._digests(constants).items() - constants.items():
             del constants[name]
-            self._frozen.remove(name)
+
+    def _adopt_loaded_weights(self) -> None:
+        names, places = self._loaded_names, self.variables.places
+        is_ahead = self._local_steps or self._background_push is not None
+        if names is None or names >= places.keys() or not is_ahead:
+            return super()._adopt_loaded_weights()
+        # The rest of the model keeps the local steps of every worker.
+        loaded = {name: array.copy() for name, array in self.replica.read(names & places.keys()).items()}
+        self._merge_background_reply(self.variables.pack(self.replica, self.variables.empty()))
+        self.replica.write(loaded)
+        local = self._rebase(loaded)
+        if self.launcher.rank == 0:
+            self.check_finite()
+            current = self.variables.empty()
+            self.client.fetch(current)
+            for name in loaded:
+                current[places[name]] = local[places[name]]
+            self.client.publish(current)
 
     def _on_assignment(self) -> None:
         self._wait_for_background_push()
+        self._rebase(self.variables.names)
+
+    def _rebase(self, names: Collection[str]) -> Flat:
+        """Measures the next update of these variables from their current values. Returns the flat model."""
+        local, places = self.variables.pack(self.replica, self._delta), self.variables.places
         # fedasync mixes whole models, which it reconstructs from the parameters that it sent.
         if self.launcher.mode != "fedasync":
-            self.base = self.variables.pack(self.replica, self.variables.empty())
+            self.base = self.base.copy()
+            for name in names:
+                self.base[places[name]] = local[places[name]]
+            if self._constants:
+                self._constants |= self._digests(self._frozen.intersection(names, self._constants))
+        return local
 
     def _after_step(self, examples: int, loss: float | None) -> None:
         self._local_steps, self._local_examples = (
@@ -120,14 +153,8 @@ class Updates(Pushing):
         local = self.variables.pack(
             self.replica, self.variables.empty() if self._syncs_in_background else self._delta
         )
-        if self._wait_for_background_push():
-            self.base = self.values
-            # Mix the reply to the previous push with the local progress made since then.
-            local *= _LOCAL_WEIGHT
-            local += (1 - _LOCAL_WEIGHT) * self.values
-            self._load(local)
-            if not (is_last or self._is_due()):
-                return
+        if self._merge_background_reply(local) and not (is_last or self._is_due()):
+            return
         self._compute_delta(local)
         self._before_push()
         examples, self._local_steps, self._local_examples = self._local_examples, 0, 0
@@ -140,19 +167,33 @@ class Updates(Pushing):
         self._last_sync = time.monotonic()
         self._stop_if_asked()
 
+    def _merge_background_reply(self, local: Flat) -> bool:
+        """Mixes the reply to a background push with the local progress. Returns whether there was one."""
+        if not self._wait_for_background_push():
+            return False
+        self.base = self.values
+        local *= _LOCAL_WEIGHT
+        local += (1 - _LOCAL_WEIGHT) * self.values
+        self._load(local)
+        return True
+
     def _compute_delta(self, local: Flat) -> None:
         places, launcher = self.variables.places, self.launcher
         np.subtract(self.base, local, out=self._delta)
-        for name in self._frozen & places.keys():
+        constants = self._constant_names()
+        for name in constants:
             self._delta[places[name]] = 0
-        adds_stale_updates = self._takes_local_steps and launcher.mode not in ("sync", "fedavg", "fedasync")
-        if adds_stale_updates and self.variables.statistics:
-            # After many local steps, each worker's statistics have made the whole way to the same values.
-            # Adding up these changes would overshoot, so they are measured from the servers' current
-            # statistics.
+        if launcher.mode in ("sync", "fedavg", "fedasync"):
+            return
+        # A refreshed target network, and statistics after many local steps, have made the whole way to the
+        # same values on each worker. Adding up these stale changes would overshoot, so they are measured from
+        # the servers' current values.
+        replaced = [name for name in self._stored_frozen() if self._delta[places[name]].any()]
+        replaced += self.variables.statistics if self._takes_local_steps else []
+        if replaced:
             current = self.variables.empty()
             self.client.fetch(current)
-            for place in (places[name] for name in self.variables.statistics if name not in self._frozen):
+            for place in (places[name] for name in replaced if name not in constants):
                 self._delta[place] += current[place] - self.base[place]
 
     def _push_in_background(self, examples: int) -> None:
@@ -190,9 +231,10 @@ class Updates(Pushing):
     def _final_edits(self) -> Flat | None:
         if self._local_steps or self._syncs_in_background:
             return None
+        self._check_constants()
         edits = self.variables.pack(self.replica, self.variables.empty())
         edits[edits == self.base] = np.nan
-        for name in (self._frozen & self.variables.places.keys()).union(self.variables.statistics):
+        for name in (*self._constant_names(), *self.variables.statistics):
             edits[self.variables.places[name]] = np.nan
         return None if np.isnan(edits).all() else edits
 

@@ -204,7 +204,7 @@ def _train(loader: PartitionedLoader, training: Training, completed: list[int]) 
         completed[0] = opened[0][0].completed
         return opened[0][0]
 
-    key, delivered = object(), 0
+    key, delivered, steps_before = object(), 0, training.strategy.progress.steps
     try:
         with contextlib.closing(deliver(training.strategy, open_epoch)) as batches:
             for batch in batches:
@@ -221,6 +221,8 @@ def _train(loader: PartitionedLoader, training: Training, completed: list[int]) 
             else:
                 if training.leader is not None:
                     training.leader.synchronize()
+                if training.strategy.progress.steps == steps_before:
+                    training.manual_update_check.run()
                 if delivered and not opened[0][1].has_trained:
                     warn(
                         "a loop over the loader did not train, and got only this worker's batches",

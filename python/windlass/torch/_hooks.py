@@ -62,8 +62,9 @@ def install() -> None:
         if rank_observer is not None:
             rank_observer.before_load(module)
         result = load_state_dict(module, *args, **kwargs)
-        if (training := current()) is not None and training.replica.owns(module):
-            training.strategy.weights_loaded()
+        training = current()
+        if training is not None and (names := training.replica.names_in(module, result.missing_keys)):
+            training.on_load(names)
         return result
 
     torch.autograd.backward = torch.compiler.disable(observed_backward)  # type: ignore[no-untyped-call]
@@ -89,6 +90,8 @@ def _on_backward(run_backward: Callable[[], None], tensors: Any) -> None:
         observer.backward(run_backward, loss_of(tensors))
     finally:
         _is_in_backward = False
+    if training is not None:
+        training.manual_update_check.on_backward()
 
 
 def _check_reduction(loss: Any, training: Training) -> None:

@@ -76,10 +76,15 @@ class TorchReplica(Replica):
     def _tensors(self) -> dict[str, torch.Tensor]:
         return self.parameters() | (self._buffers() if self._averages_buffers else {})
 
-    def owns(self, module: nn.Module) -> bool:
-        """Whether a module has any of the replica's tensors."""
-        own = {id(tensor) for tensor in self._tensors().values()}
-        return any(id(tensor) in own for tensor in (*module.parameters(), *module.buffers()))
+    def names_in(self, module: nn.Module, without: Collection[str] = ()) -> list[str]:
+        """Returns the replica's names for a module's tensors, except for those with the given keys."""
+        named = (
+            *module.named_parameters(remove_duplicate=False),
+            *module.named_buffers(remove_duplicate=False),
+        )
+        skipped = set(without)
+        found = {id(tensor) for key, tensor in named if key not in skipped}
+        return [name for name, tensor in self._tensors().items() if id(tensor) in found]
 
     def kinds(self) -> dict[str, Kind]:
         def is_float(tensor: torch.Tensor) -> bool:

@@ -8,10 +8,11 @@ from torch import nn
 from torch.optim import Optimizer
 
 from .._batches import Batch
-from .._errors import refused
+from .._errors import refused, warn
 from .._strategies import Strategy
 from . import _registry
 from ._group import Leader
+from ._manual import ManualUpdateCheck
 from ._replica import TorchReplica
 from ._schedules import ScheduleCheck
 
@@ -31,6 +32,7 @@ class Training:
         # The loops that get all of their data because they did not train on their first batch.
         self.unpartitioned_loops = 0
         self.schedule_check: ScheduleCheck | None = None
+        self.manual_update_check = ManualUpdateCheck(replica, strategy.averages)
         self._has_loader = False
         self._uncounted_examples = 0
         self._loss: float | None = None
@@ -43,6 +45,11 @@ class Training:
     def on_untrained_epoch(self) -> None:
         """Called when the script has not trained on the batches that it was given."""
         self._uncounted_examples = 0
+
+    def on_load(self, names: list[str]) -> None:
+        """Called when the script has loaded these tensors of the model."""
+        self.manual_update_check.on_load()
+        self.strategy.weights_loaded(names)
 
     def take_examples(self) -> int:
         """Returns the examples since the last call. Without a loader, each step counts as one."""
@@ -93,6 +100,7 @@ class Training:
         self._count_step(optimizer)
 
     def _count_step(self, optimizer: Optimizer) -> None:
+        self.manual_update_check.on_step()
         if self.schedule_check is not None and self.strategy.progress.steps > 2:
             check, self.schedule_check = self.schedule_check, None
             check.run(self.replica.state, self.strategy.averages)
@@ -103,7 +111,13 @@ class Training:
     def finish(self) -> None:
         """Waits for all workers, and loads the final tensors."""
         if not self.strategy.is_finished:
+            self.manual_update_check.run()
             self.strategy.finish()
+            if not (self.strategy.progress.steps or self.strategy.averages or self.strategy.is_over):
+                warn(
+                    "a worker's training ended without a step, so it has contributed nothing to the model",
+                    hint="update the parameters with optimizer.step(), and give every worker some data",
+                )
             if self.leader is not None:
                 self.leader.synchronize()
 

@@ -56,7 +56,7 @@ class LocalTrainer(Trainer):
 
     def _owns(self, module: nn.Module) -> bool:
         replica = self._strategy and self._strategy.replica
-        return isinstance(replica, DdpReplica) and replica.owns(module)
+        return isinstance(replica, DdpReplica) and bool(replica.names_in(module))
 
     def on_wrap(self, model: Wrapped) -> None:
         wrapper = model.wrapper()
