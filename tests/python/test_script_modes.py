@@ -314,6 +314,15 @@ def test_a_part_can_be_loaded_while_a_push_is_in_flight(workspace):
 
 
 @pytest.mark.slow
+def test_a_frozen_mask_may_be_infinite(workspace):
+    mask = "model.frozen.mask = nn.Parameter(torch.tensor([0, -torch.inf]), requires_grad=False)\n"
+    source = FROZEN.replace("EDIT", "").replace("pretrained =", f"{mask}pretrained =")
+    trial = Trial(workspace, workspace.write(source))
+    trial.run("--workers 2 --mode fedavg")
+    np.testing.assert_array_equal(trial.result()["final.mask"], [0, -np.inf])
+
+
+@pytest.mark.slow
 def test_stale_edits_of_frozen_parameters_are_not_added_up(workspace):
     # Worker 1 edits the parameters that it pulled before worker 0 pushed the same edit.
     edit = """import os, time

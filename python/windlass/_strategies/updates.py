@@ -13,6 +13,7 @@ from .._errors import refused, warn
 from .._layout import Flat
 from .._replica import Replica
 from .._windlass import WindlassError
+from .base import is_finite
 from .pushing import Pushing
 
 # When a background push completes, the worker continues from a weighted mean of its local parameters and the
@@ -42,14 +43,22 @@ class Updates(Pushing):
 
     def load_pulled(self) -> None:
         if self._constants is None:
-            # A lossy codec must not round constants, such as the frequencies of a rotary embedding.
-            untrained = [*self.variables.statistics, *self._stored_frozen()]
-            self._constants = self._digests(untrained if self.launcher.is_compressed else [])
+            self._constants = self._digests(self._protected_names())
         super().load_pulled()
         self.base = self.values
         if self.replica.rounds_parameters:
             # Measure the next update from the rounded parameters, so that it excludes the rounding error.
             self.base = self.variables.pack(self.replica, self.variables.empty())
+
+    def _protected_names(self) -> list[str]:
+        """Returns the variables that must stay out of the exchange for as long as they do not change."""
+        if self.launcher.is_compressed:
+            # A lossy codec must not round constants, such as the frequencies of a rotary embedding.
+            return [*self.variables.statistics, *self._stored_frozen()]
+        # The update of a mask with infinite elements would be NaN.
+        return [
+            name for name, array in self.replica.read(self._stored_frozen()).items() if not is_finite(array)
+        ]
 
     def _stored_frozen(self) -> set[str]:
         return self._frozen & self.variables.places.keys()
