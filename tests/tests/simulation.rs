@@ -6,7 +6,7 @@ use windlass_common::plan::{Mode, StalenessScaling};
 use windlass_common::wire::Stop;
 use windlass_ps_core::coordinator::{Restore, RunState};
 use windlass_ps_core::shard::ShardState;
-use windlass_tests::cluster::{Entry, constant, fedavg, local};
+use windlass_tests::cluster::{Asked, Entry, constant, fedavg, local};
 use windlass_tests::seeds::{all_seeds, seeds};
 use windlass_tests::sim::{Config, Counts, Launcher, kind, play, scripts, verified};
 
@@ -112,6 +112,27 @@ fn a_checkpoint_keeps_the_residuals_of_a_worker_that_is_asked_on_two_streams() {
     let played = verified(&Config::drawn(931_024_265), false);
     let count = played.counts.of("left out before a checkpoint");
     assert!(count > 0, "the seed draws another run: find one that shows it");
+}
+
+#[test]
+fn a_rejoined_worker_may_repeat_a_push_that_is_set_aside_for_a_checkpoint() {
+    // The shard has paused, and has not noticed yet that the worker's first session has ended.
+    let played = verified(&Config::drawn(952_093_126), false);
+    let mut requests = Vec::<Asked>::new();
+    let is_repeated =
+        played.before.iter().flat_map(|run| run.histories[0].entries()).any(|entry| match entry {
+            Entry::Asked(new) if new.push.is_some() => {
+                requests.push(*new);
+                let key = |asked: &Asked| (asked.lineage, asked.worker, asked.push);
+                requests.iter().any(|old| key(old) == key(new) && old.incarnation < new.incarnation)
+            }
+            Entry::Ended(session) => {
+                requests.retain(|asked| asked.session != *session);
+                false
+            }
+            _ => false,
+        });
+    assert!(is_repeated, "the seed draws another run: find one that shows it");
 }
 
 #[test]

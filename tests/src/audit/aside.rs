@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use windlass_common::ids::{Sequence, WorkerId};
+use windlass_common::ids::{Incarnation, Sequence, WorkerId};
 use windlass_common::wire::Order;
 use windlass_ps_core::SessionId;
 
@@ -12,7 +12,7 @@ use crate::cluster::{Entry, Told};
 #[derive(Debug, Default)]
 pub(crate) struct Aside {
     is_paused: bool,
-    requests: BTreeMap<WorkerId, (SessionId, Sequence)>,
+    requests: BTreeMap<WorkerId, (SessionId, Sequence, Incarnation)>,
 }
 
 impl Aside {
@@ -24,12 +24,17 @@ impl Aside {
             Entry::Restored { .. } => *self = Self::default(),
             Entry::Asked(asked) if self.is_paused => {
                 if let Some((sequence, ..)) = asked.push {
-                    self.requests.entry(asked.worker).or_insert((asked.session, sequence));
+                    // A worker that has joined again may ask before the shard has noticed its old session's end.
+                    let waiting = self.requests.get(&asked.worker);
+                    if waiting.is_none_or(|(.., incarnation)| *incarnation < asked.incarnation) {
+                        self.requests.insert(asked.worker, (asked.session, sequence, asked.incarnation));
+                    }
                 }
             }
             Entry::Record(record) => {
-                self.requests
-                    .retain(|worker, (_, sequence)| (*worker, *sequence) != (record.worker, record.sequence));
+                self.requests.retain(|worker, (_, sequence, _)| {
+                    (*worker, *sequence) != (record.worker, record.sequence)
+                });
             }
             Entry::Told { session, what } => {
                 let is_answer = |sequence: Sequence| match what {
@@ -37,15 +42,15 @@ impl Aside {
                     Told::Rejected => true,
                     _ => false,
                 };
-                self.requests.retain(|_, (its, sequence)| its != session || !is_answer(*sequence));
+                self.requests.retain(|_, (its, sequence, _)| its != session || !is_answer(*sequence));
             }
-            Entry::Ended(session) => self.requests.retain(|_, (its, _)| its != session),
+            Entry::Ended(session) => self.requests.retain(|_, (its, ..)| its != session),
             _ => {}
         }
     }
 
     /// Whether the request of this worker that came over this session waits.
     pub(crate) fn has(&self, worker: WorkerId, session: SessionId) -> bool {
-        self.requests.get(&worker).is_some_and(|(its, _)| *its == session)
+        self.requests.get(&worker).is_some_and(|(its, ..)| *its == session)
     }
 }
