@@ -402,6 +402,14 @@ def test_fedavg_weights_unequal_clients_by_their_examples(workspace):
 
 
 @pytest.mark.slow
+def test_a_second_step_on_a_batch_adds_nothing_to_the_weight_of_a_client(workspace):
+    command = workspace.write(loop("optimizer.step()"))
+    launcher = "windlass train --run-dir run --workers 2 --mode fedavg --".split()
+    workspace.run(*launcher, *command, env=IMPORT_PATH)
+    assert workspace.summary()["examples"] == 3 * 48
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("labels", ["targets", "argument"])
 def test_shards_give_each_client_two_labels(workspace, labels):
     trial = run_federated(workspace, 2, "--partition shards:2", labels=labels)
@@ -463,6 +471,23 @@ def test_sharing_gradients_rejects_what_the_servers_would_miss(workspace, after_
 )
 def test_replicas_that_drift_apart_are_an_error(workspace, after_step):
     assert "windlass.mean" in error_of(workspace, loop(after_step), "--workers 2")
+
+
+@pytest.mark.parametrize("first_step", [0, pytest.param(70, marks=pytest.mark.slow)])
+def test_restoring_the_best_weights_does_not_hide_drift(workspace, first_step):
+    source = f"""{IMPORTS}
+torch.manual_seed(0)
+model = nn.Embedding(48, 5)
+optimizer = sgd(model)
+loader = windlass.torch.join(model, optimizer, torch.utils.data.DataLoader(range(48), 2))
+for step, rows in enumerate(rows for _ in range(12 if {first_step} else 1) for rows in loader):
+    # This renormalizes the rows that the worker looks up.
+    model.max_norm = 1.0 if step >= {first_step} else None
+    train(model, optimizer, [(rows, torch.ones(2, 5))])
+model.load_state_dict(copy.deepcopy(model.state_dict()))
+windlass.torch.finish(model)
+"""
+    assert re.search(r"drifted apart.*max_norm", error_of(workspace, source, "--workers 2"), re.DOTALL)
 
 
 @pytest.mark.parametrize(

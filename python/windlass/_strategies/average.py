@@ -21,8 +21,8 @@ from .peers import CHECKPOINT, EVALUATE, STOP, Peers
 from .statistics import Statistics
 
 # What each worker sends with its gradients: whether it had a real batch, whether it has loaded weights, a
-# hash of its optimizer settings, and a hash of its first gradient.
-_HEADER = struct.Struct("<??II")
+# hash of its optimizer settings, a hash of its first gradient, and a hash of its fingerprint if it has one.
+_HEADER = struct.Struct("<??III")
 
 
 class Average(Strategy):
@@ -41,6 +41,8 @@ class Average(Strategy):
         # Whether the script has gradients that a restart would lose.
         self._is_in_step = False
         self._has_seen_nan = False
+        # The parameters after the last step, if the next exchange is to compare them.
+        self._fingerprint: drift.Fingerprint | None = None
 
     def start(self) -> None:
         if self.progress.training > self.connection.resumed_training:
@@ -87,7 +89,8 @@ class Average(Strategy):
         if len(self._mean) != size:
             self._mean = np.empty(size, np.float32)
         first = _hash_unless_zero(gradients) if self._exchanges == 0 else 0
-        header = _HEADER.pack(weight > 0, self.has_loaded_weights, zlib.crc32(settings), first)
+        parameters = 0 if self._fingerprint is None else zlib.crc32(_tree.dumps(self._fingerprint))
+        header = _HEADER.pack(weight > 0, self.has_loaded_weights, zlib.crc32(settings), first, parameters)
         is_counted = not (self.is_over or self._checkpoints.is_repeating)
         work = (examples, math.nan if loss is None else loss, self._begins_step) if is_counted else None
         result = self.client.reduce(
@@ -100,11 +103,14 @@ class Average(Strategy):
         return self._mean, [message[_HEADER.size :] for message in messages.values() if message[0]]
 
     def _check_headers(self, headers: dict[int, tuple[Any, ...]]) -> None:
-        _, has_loaded, settings, first_gradients = zip(*headers.values(), strict=True)
+        _, has_loaded, settings, first_gradients, parameters = zip(*headers.values(), strict=True)
         if len(set(settings)) > 1:
             ranks = list(headers)
             other = next(rank for rank, own in zip(ranks, settings, strict=True) if own != settings[0])
             raise refused(f"workers {ranks[0]} and {other} have different learning rates", hint=drift.HINT)
+        if all(parameters) and len(set(parameters)) > 1:
+            drift.check(self.peers.gather(self._fingerprint, "comparing models"))
+        self._fingerprint = None
         if len(headers) > 1 and first_gradients[0] and len(set(first_gradients)) == 1:
             warn(
                 "all workers computed the same first gradient, so they seem to train on the same data",
@@ -132,6 +138,8 @@ class Average(Strategy):
             # A gradient scaler skips such a step.
             self._has_seen_nan = False
             self.check_finite()
+        if len(self.peers.ranks) > 1 and drift.is_due(self.progress.steps):
+            self._fingerprint = drift.fingerprint(self.replica)
         if self._checkpoints.is_repeating:
             return
         signals = self.peers.signals

@@ -8,15 +8,24 @@ from numpy.typing import NDArray
 from .._errors import refused
 from .._replica import Kind, Replica
 
+Fingerprint = dict[str, NDArray[np.float64]]
+
 HINT = (
     "every worker must make the same changes to its model and optimizer; if a decision depends on a worker's "
     "own loss or metric, average that with windlass.mean()"
 )
 # Different CPUs and GPUs may round an optimizer step differently.
 _TOLERANCE = 1e-5
+# A fingerprint reads the whole model, so it is taken once in this many steps, and more often at the start.
+_INTERVAL = 64
 
 
-def fingerprint(replica: Replica) -> dict[str, NDArray[np.float64]]:
+def is_due(steps: int) -> bool:
+    """Whether the replicas are compared after this step. Weights loaded at the end would hide any drift."""
+    return steps % _INTERVAL == 0 or steps.bit_count() == 1
+
+
+def fingerprint(replica: Replica) -> Fingerprint:
     """Returns the sum and the norm of each parameter."""
     names = [name for name, kind in replica.kinds().items() if kind is Kind.PARAMETER]
     return {name: _summarize(array) for name, array in replica.read(names).items()}
@@ -29,7 +38,7 @@ def _summarize(array: NDArray[Any]) -> NDArray[np.float64]:
     return np.array([flat.sum(dtype=np.float64), np.sqrt(squares), flat.size])
 
 
-def check(fingerprints: dict[int, dict[str, NDArray[np.float64]]]) -> None:
+def check(fingerprints: dict[int, Fingerprint]) -> None:
     """Raises `Refused` if the parameters of two ranks differ."""
     (first_rank, first), *others = fingerprints.items()
     for rank, other in others:
@@ -38,5 +47,5 @@ def check(fingerprints: dict[int, dict[str, NDArray[np.float64]]]) -> None:
             if name not in other or np.any(np.abs(other[name][:2] - (total, norm)) > limits):
                 raise refused(
                     f"the parameter {name} has drifted apart between workers {first_rank} and {rank}",
-                    hint=HINT,
+                    hint=f"{HINT}; the forward pass must not change weights, as Embedding does with max_norm",
                 )

@@ -110,10 +110,9 @@ class Updates(Pushing):
         return local
 
     def _after_step(self, examples: int, loss: float | None) -> None:
-        self._local_steps, self._local_examples = (
-            self._local_steps + 1,
-            self._local_examples + max(examples, 1),
-        )
+        self._local_steps += 1
+        # Within an epoch, a step without examples is a second optimizer's step on the same batch.
+        self._local_examples += examples if self.progress.is_in_epoch else max(examples, 1)
         self._loss = loss
         if self._takes_local_steps:
             self.client.step_alone()
