@@ -120,7 +120,7 @@ windlass.torch.finish(model)
 faults.save({{**results, **model.frozen.state_dict(prefix="final."), "rising": model.head.rising.data}})
 """
 MANUAL_UPDATES = f"""{IMPORTS}
-model = network()
+model = nn.Sequential(nn.BatchNorm1d(5), network())
 optimizer = sgd(model)
 loader = windlass.torch.join(model, optimizer, LOADER, share=SHARE)
 for epoch in range(2):

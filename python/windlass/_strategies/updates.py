@@ -77,8 +77,7 @@ class Updates(Pushing):
 
     def _adopt_loaded_weights(self) -> None:
         names, places = self._loaded_names, self.variables.places
-        is_ahead = self._local_steps or self._background_push is not None
-        if names is None or names >= places.keys() or not is_ahead:
+        if names is None or names >= places.keys():
             return super()._adopt_loaded_weights()
         # The rest of the model keeps the local steps of every worker.
         loaded = {name: array.copy() for name, array in self.replica.read(names & places.keys()).items()}

@@ -30,7 +30,9 @@ class ManualUpdateCheck:
         if excess <= 0 or excess.bit_count() > 1 or self._has_changed:
             return
         names = [name for name, kind in self._replica.kinds().items() if kind is Kind.PARAMETER]
-        writes, digest = self._replica.writes, _tree.digest(self._replica.read(names).values())
+        digest = _tree.digest(self._replica.read(names).values())
+        # A pull also changes the parameters. Averaging only writes buffers.
+        writes = 0 if self._averages else self._replica.writes
         if self._digest is not None and self._digest[0] == writes:
             self._has_changed = self._digest[1] != digest
         self._digest = writes, digest
