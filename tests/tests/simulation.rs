@@ -136,6 +136,13 @@ fn a_rejoined_worker_may_repeat_a_push_that_is_set_aside_for_a_checkpoint() {
 }
 
 #[test]
+fn a_request_from_before_a_rollback_does_not_displace_one_that_is_set_aside() {
+    // The late request names a higher incarnation than the worker has in the new lineage.
+    let played = verified(&Config::drawn(963_251_433), false);
+    assert!(played.counts.of("late copies") > 0, "the seed draws another run: find one that shows it");
+}
+
+#[test]
 fn scripts_match_their_oracle_whatever_goes_wrong() {
     let mut counts = Counts::default();
     for seed in seeds(400) {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use windlass_common::ids::{Incarnation, Sequence, WorkerId};
+use windlass_common::ids::{Incarnation, Lineage, Sequence, WorkerId};
 use windlass_common::wire::Order;
 use windlass_ps_core::SessionId;
 
@@ -12,7 +12,8 @@ use crate::cluster::{Entry, Told};
 #[derive(Debug, Default)]
 pub(crate) struct Aside {
     is_paused: bool,
-    requests: BTreeMap<WorkerId, (SessionId, Sequence, Incarnation)>,
+    /// A worker that has joined again may ask before the shard has noticed the end of its old session.
+    requests: BTreeMap<(WorkerId, Lineage, Incarnation), (SessionId, Sequence)>,
 }
 
 impl Aside {
@@ -24,15 +25,12 @@ impl Aside {
             Entry::Restored { .. } => *self = Self::default(),
             Entry::Asked(asked) if self.is_paused => {
                 if let Some((sequence, ..)) = asked.push {
-                    // A worker that has joined again may ask before the shard has noticed its old session's end.
-                    let waiting = self.requests.get(&asked.worker);
-                    if waiting.is_none_or(|(.., incarnation)| *incarnation < asked.incarnation) {
-                        self.requests.insert(asked.worker, (asked.session, sequence, asked.incarnation));
-                    }
+                    let sender = (asked.worker, asked.lineage, asked.incarnation);
+                    self.requests.entry(sender).or_insert((asked.session, sequence));
                 }
             }
             Entry::Record(record) => {
-                self.requests.retain(|worker, (_, sequence, _)| {
+                self.requests.retain(|(worker, ..), (_, sequence)| {
                     (*worker, *sequence) != (record.worker, record.sequence)
                 });
             }
@@ -42,15 +40,15 @@ impl Aside {
                     Told::Rejected => true,
                     _ => false,
                 };
-                self.requests.retain(|_, (its, sequence, _)| its != session || !is_answer(*sequence));
+                self.requests.retain(|_, (its, sequence)| its != session || !is_answer(*sequence));
             }
-            Entry::Ended(session) => self.requests.retain(|_, (its, ..)| its != session),
+            Entry::Ended(session) => self.requests.retain(|_, (its, _)| its != session),
             _ => {}
         }
     }
 
     /// Whether the request of this worker that came over this session waits.
     pub(crate) fn has(&self, worker: WorkerId, session: SessionId) -> bool {
-        self.requests.get(&worker).is_some_and(|(its, ..)| *its == session)
+        self.requests.iter().any(|((sender, ..), (its, _))| (*sender, *its) == (worker, session))
     }
 }
