@@ -109,7 +109,10 @@ def commands(case: Case, system: System) -> list[list[str]]:
     """The commands of one training run."""
     script = ["--", sys.executable, str(SCRIPT), system.way, str(case.millions), str(case.steps)]
     flags = ["--workers", str(case.workers), *system.arguments()]
-    if case.network.nodes == 1 and system != DDP:
+    if case.network.nodes == 1 and system == DDP:
+        torchrun = ["-m", "torch.distributed.run", "--nproc-per-node", str(case.workers)]
+        return [[*networks.on_node(0), sys.executable, *torchrun, *script[2:]]]
+    if case.network.nodes == 1:
         return [[*networks.on_node(0), "windlass", "train", *flags, *script]]
     result = []
     for rank in range(case.workers + system.server_nodes):

@@ -3,6 +3,7 @@
 //! While a call waits for the network, it releases the GIL and still handles signals.
 
 mod group;
+mod lent;
 mod partition;
 mod statistics;
 
@@ -12,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use numpy::{PyArray1, PyArrayMethods, PyReadonlyArray1, PyReadwriteArray1};
 use parking_lot::Mutex;
 use pyo3::create_exception;
@@ -23,11 +25,12 @@ use windlass_common::ids::{ClientId, GroupId, WorkerId};
 use windlass_common::plan::{Model, Plan};
 use windlass_common::wire::{self, CallWork, ModelVariable, OnFinished, WorkerReport};
 use windlass_worker::client::{
-    BlockingClient, ClientError, Compressor, Departure, Gathered, JoinOptions, Next, OverlappedPush, Reduce,
-    RunWatch, Timeline, Work,
+    BlockingClient, ClientError, Compressor, Departure, Gathered, InPlace, InPlaceReduce, JoinOptions, Next,
+    OverlappedPush, Piece, Reduce, RunWatch, Timeline, Work,
 };
 
 use crate::group::{Group, Residuals};
+use crate::lent::{LentBytes, LentMut};
 use crate::statistics::{Joined, Pace};
 
 create_exception!(windlass, WindlassError, PyException, "The base class of Windlass errors.");
@@ -45,6 +48,9 @@ type ByRank<'py> = Vec<Option<Bound<'py, PyBytes>>>;
 
 /// How often a blocked call checks for pending Python signals.
 const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+const UNFINISHED_REDUCE: &str = "a backward pass that sends its gradients has not returned\nhint: to catch exceptions \
+                                 from backward(), or to call Windlass from its hooks, pass `--no-overlap`";
 
 /// A worker's connection to a run.
 #[pyclass(frozen)]
@@ -120,6 +126,10 @@ fn step(next: Next) -> Option<u64> {
     }
 }
 
+fn lend(pieces: Vec<PyReadwriteArray1<'_, f32>>) -> PyResult<Vec<Piece>> {
+    pieces.into_iter().map(|piece| Ok(Box::new(LentMut::new(piece)?) as Piece)).collect()
+}
+
 impl Client {
     fn of(client: BlockingClient, options: JoinOptions) -> Self {
         Self {
@@ -136,6 +146,17 @@ impl Client {
 
     /// Calls the client with the GIL released.
     fn call<T: Send>(
+        &self,
+        py: Python<'_>,
+        call: impl FnOnce(&mut Joined) -> Result<T, ClientError> + Send,
+    ) -> PyResult<T> {
+        // Any other request would wait for the reduce, which waits for the caller.
+        self.call_in_reduce(py, |joined| joined.reduce.is_none().then(|| call(joined)).transpose())?
+            .ok_or_else(|| Refused::new_err(UNFINISHED_REDUCE))
+    }
+
+    /// As [`call`](Self::call), but also while an in-place reduce is in progress.
+    fn call_in_reduce<T: Send>(
         &self,
         py: Python<'_>,
         call: impl FnOnce(&mut Joined) -> Result<T, ClientError> + Send,
@@ -334,7 +355,8 @@ impl Client {
         in_background: bool,
     ) -> PyResult<Option<u64>> {
         let pieces = gradient.iter().map(|piece| piece.as_slice()).collect::<Result<Vec<_>, _>>()?;
-        let values = values.as_slice_mut()?;
+        let lent = gradient.iter().map(|piece| LentBytes::new(piece).map(Bytes::from_owner));
+        let (lent, values) = (lent.collect::<PyResult<Vec<_>>>()?, values.as_slice_mut()?);
         if in_background {
             self.timeline.goes_behind();
         }
@@ -346,7 +368,7 @@ impl Client {
                 }
                 let of_client = ClientId(of_client.unwrap_or(client.worker().0));
                 let work = Work { client: of_client, examples, work: examples.into(), loss };
-                client.push_pull_surely(&pieces, (work, lr), values).map(step)
+                client.push_pull_shared(&lent, (work, lr), values).map(step)
             })
         })
     }
@@ -356,6 +378,11 @@ impl Client {
     fn result(&self, py: Python<'_>, mut values: PyReadwriteArray1<'_, f32>) -> PyResult<Option<u64>> {
         let values = values.as_slice_mut()?;
         self.call(py, |joined| joined.client.result(values).map(step))
+    }
+
+    /// As `result`, without the parameters.
+    fn wait_for_all(&self, py: Python<'_>) -> PyResult<()> {
+        self.call(py, |joined| joined.client.wait_for_all())
     }
 
     /// Writes the weighted mean of all workers' concatenated pieces to `out`, which may overlap them. Returns the notes
@@ -387,6 +414,47 @@ impl Client {
         Ok(self.by_rank(py, gathered))
     }
 
+    /// Begins a `reduce` of gradients of these lengths that overwrites them with their mean. Until `finish_reduce`,
+    /// only `send_gradients` may be called.
+    fn begin_reduce(
+        &self,
+        py: Python<'_>,
+        lengths: Vec<usize>,
+        weight: f64,
+        tag: &str,
+        work: Option<(u32, f32, bool)>,
+    ) -> PyResult<()> {
+        let work = work.map(|(examples, loss, is_step)| CallWork { examples, loss, is_step });
+        self.call(py, |joined| {
+            joined.reduce = Some((InPlaceReduce::new(InPlace { lengths, weight, work }, tag), work));
+            Ok(())
+        })
+    }
+
+    /// Exchanges the next gradients in the background. They must not be touched until `finish_reduce` has returned.
+    fn send_gradients(&self, py: Python<'_>, pieces: Vec<PyReadwriteArray1<'_, f32>>) -> PyResult<()> {
+        let pieces = lend(pieces)?;
+        self.call_in_reduce(py, |Joined { reduce, client, .. }| {
+            reduce.as_mut().ok_or(ClientError::Interrupted)?.0.send(client, pieces)
+        })
+    }
+
+    /// Exchanges the remaining gradients, and waits. Returns what `reduce` does, and whether the mean is finite.
+    fn finish_reduce<'py>(
+        &self,
+        py: Python<'py>,
+        pieces: Vec<PyReadwriteArray1<'_, f32>>,
+        note: &[u8],
+    ) -> PyResult<((ByRank<'py>, u8), bool)> {
+        let pieces = lend(pieces)?;
+        let gathered = self.call_in_reduce(py, |joined| {
+            let (reduce, work) = joined.reduce.take().ok_or(ClientError::Interrupted)?;
+            joined.wait(&self.pace, work, |client| reduce.finish(client, pieces, note))
+        })?;
+        let is_finite = gathered.is_finite;
+        Ok((self.by_rank(py, gathered), is_finite))
+    }
+
     /// Sends bytes to the receivers, by default all workers. Returns every worker's bytes by rank, and the signals.
     #[pyo3(signature = (data, tag, receivers=None))]
     fn gather<'py>(
@@ -412,27 +480,37 @@ impl Client {
         self.call(py, |joined| joined.client.restore_residuals(residuals))
     }
 
-    /// Replaces the servers' parameters, and the script's state unless that is None.
+    /// Replaces the servers' parameters, and the script's state unless that is None. Both are given in pieces.
     #[pyo3(signature = (values, state=None))]
     fn publish(
         &self,
         py: Python<'_>,
-        values: PyReadonlyArray1<'_, f32>,
-        state: Option<&[u8]>,
+        values: Vec<PyReadonlyArray1<'_, f32>>,
+        state: Option<Vec<PyReadonlyArray1<'_, u8>>>,
     ) -> PyResult<()> {
-        let values = values.as_slice()?;
-        self.call(py, |joined| joined.wait(&self.pace, None, |client| client.publish(values, state)))
+        let values = values.iter().map(|piece| piece.as_slice()).collect::<Result<Vec<_>, _>>()?;
+        let pieces = state.iter().flatten().map(|piece| piece.as_slice()).collect::<Result<Vec<_>, _>>()?;
+        let state = state.is_some().then_some(&pieces[..]);
+        self.call(py, |joined| joined.wait(&self.pace, None, |client| client.publish(&values, state)))
     }
 
-    /// Fetches the servers' current parameters in exact f32. Returns the script's state.
+    /// Fetches the servers' current parameters in exact f32, unless `values` is None. Returns the script's state if
+    /// `with_state` is set, and otherwise an empty array.
+    #[pyo3(signature = (values, with_state=false))]
     fn fetch<'py>(
         &self,
         py: Python<'py>,
-        mut values: PyReadwriteArray1<'_, f32>,
-    ) -> PyResult<Bound<'py, PyBytes>> {
-        let values = values.as_slice_mut()?;
-        let state = self.call(py, |joined| joined.wait(&self.pace, None, |client| client.fetch(values)))?;
-        Ok(PyBytes::new(py, &state))
+        mut values: Option<PyReadwriteArray1<'_, f32>>,
+        with_state: bool,
+    ) -> PyResult<Bound<'py, PyArray1<u8>>> {
+        let values = values.as_mut().map(|values| values.as_slice_mut()).transpose()?;
+        let fetch = |client: &mut BlockingClient| client.fetch(values, with_state);
+        Ok(PyArray1::from_vec(py, self.call(py, |joined| joined.wait(&self.pace, None, fetch))?))
+    }
+
+    /// Releases the array of the last pull for other uses. No push may precede the next pull.
+    fn forget_pull(&self, py: Python<'_>) -> PyResult<()> {
+        self.call(py, |joined| joined.client.forget_pull())
     }
 
     /// Reports that this worker has finished a training, and waits until all have.
@@ -523,10 +601,10 @@ impl Client {
     /// Fails the run for all workers, with a reason. `diverged` marks it as a failure of the training itself.
     #[pyo3(signature = (reason, diverged=false))]
     fn abort(&self, py: Python<'_>, reason: String, diverged: bool) -> PyResult<()> {
-        let Some(Joined { overlapped, client, .. }) = py.detach(|| self.inner.lock().take()) else {
+        let Some(Joined { overlapped, reduce, client, .. }) = py.detach(|| self.inner.lock().take()) else {
             return Ok(());
         };
-        drop(overlapped);
+        drop((overlapped, reduce));
         let aborted = py.detach(|| client.abort_as(reason, diverged.then_some(FailureKind::Diverged)));
         to_python(py, aborted.map_err(|error| self.watch.explain(error)))
     }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use windlass_common::ids::Step;
 use windlass_common::wire::{CallWork, WorkerReport};
-use windlass_worker::client::{BlockingClient, ClientError, OverlappedPush};
+use windlass_worker::client::{BlockingClient, ClientError, InPlaceReduce, OverlappedPush};
 use windlass_worker::emulation::{Begun, Emulation};
 
 /// Pads a script's steps to the duration that `--step-time` specifies.
@@ -56,6 +56,8 @@ impl Pace {
 pub(crate) struct Joined {
     /// A push that started during a backward pass. It must be dropped before the client, which waits for it.
     pub(crate) overlapped: Option<OverlappedPush>,
+    /// The same for a reduce, with the work that it reports.
+    pub(crate) reduce: Option<(InPlaceReduce, Option<CallWork>)>,
     pub(crate) client: BlockingClient,
     steps: u64,
     work: u64,
@@ -71,7 +73,17 @@ pub(crate) struct Joined {
 impl Joined {
     pub(crate) fn new(client: BlockingClient) -> Self {
         let (began, ended, waited) = (None, Instant::now(), Duration::ZERO);
-        Self { overlapped: None, client, steps: 0, work: 0, began, ended, waited, waited_for_groups: waited }
+        Self {
+            overlapped: None,
+            reduce: None,
+            client,
+            steps: 0,
+            work: 0,
+            began,
+            ended,
+            waited,
+            waited_for_groups: waited,
+        }
     }
 
     /// Runs a request that is no push. Its time counts as waiting, and not as part of an emulated step.

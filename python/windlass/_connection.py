@@ -6,6 +6,7 @@ import signal
 import threading
 from typing import Any, NamedTuple, NoReturn, cast
 
+from . import _tree
 from ._errors import warn
 from ._launcher import Launcher
 from ._variables import Variables
@@ -67,7 +68,7 @@ class Connection:
     ) -> None:
         self.launcher, self.variables, self.share, self.optimizer = launcher, variables, share, optimizer
         self.client = restarting(client, launcher)
-        # The parameters most recently exchanged with the servers.
+        # The parameters most recently pulled. Averaging never touches this, so it then takes no memory.
         self.values = variables.empty()
         # What a restart needs to skip each finished training.
         self.history: list[dict[str, Any]] = []
@@ -110,6 +111,12 @@ class Connection:
         if self.launcher.keeps_checkpoints and is_main and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
             signal.signal(signal.SIGTERM, on_sigterm)
 
+    def detach_history(self) -> None:
+        """Makes the history independent of the model or the checkpoint that it was taken from."""
+        for entry in self.history:
+            if isinstance(entry["tensors"], _tree.Serialized):
+                entry["tensors"] = entry["tensors"].detached(self.launcher.directory)
+
     def start_over(self, reason: str, hint: str = _LOOP_HINT) -> NoReturn:
         """Restarts the script, which then skips nothing."""
         warn(f"{reason}, so it starts again from its first step", hint=hint)
@@ -131,7 +138,7 @@ class Connection:
     def leave(self) -> None:
         """Waits until all workers are done, and leaves the run."""
         self.has_left = True
-        self.client.result(self.values)
+        self.client.wait_for_all()
         self.client.leave()
 
 

@@ -2,10 +2,11 @@
 
 import os
 from pathlib import Path
+from typing import Any
 
 
-def write_atomically(path: Path, *parts: bytes | memoryview, is_durable: bool = True) -> None:
-    """Replaces a file, so that a reader finds either the old or the new contents."""
+def write_atomically(path: Path, *parts: Any, is_durable: bool = True) -> None:
+    """Replaces a file with these buffers, so that a reader finds either the old or the new contents."""
     temporary = path.with_name(f"{path.name}.part")
     try:
         with temporary.open("wb") as file:

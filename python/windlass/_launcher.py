@@ -70,6 +70,8 @@ class Launcher:
         self.clients: int = hello["clients"]
         self.is_elastic: bool = hello["is_elastic"]
         self.is_compressed: bool = hello["is_compressed"]
+        # False with --no-overlap.
+        self.overlaps: bool = hello["overlaps"]
         self.keeps_checkpoints: bool = hello["keeps_checkpoints"]
         # Whether every push waits for one from each other worker.
         self.is_lockstep: bool = hello["is_lockstep"]
@@ -86,6 +88,8 @@ class Launcher:
         self.name: str = hello["name"]
         # The node's GPUs, if this worker sees only some of them.
         self.all_gpus: str | None = hello["all_gpus"]
+        # Whether the run may start from the parameters of this process.
+        self._sends_parameters: bool = hello["sends_parameters"]
         self.has_joined = False
 
     @property
@@ -148,7 +152,7 @@ class Launcher:
         evaluate: Callable[[NDArray[np.float32]], Any],
     ) -> NoReturn:
         """Evaluates each set of parameters that the launcher sends, then exits the process."""
-        self._write({"variables": variables}, values)
+        self._write({"variables": variables})
         while self._stream.readline():
             received = np.frombuffer(self._stream.read(values.nbytes), "<f4")
             message = _metrics_message(evaluate(received))
@@ -159,7 +163,7 @@ class Launcher:
     def join(
         self,
         variables: Sequence[tuple[str, tuple[int, ...]]],
-        values: NDArray[np.float32],
+        values: NDArray[np.float32] | list[NDArray[np.float32]],
         untrained: str = "",
         state: bytes = b"",
         **options: Any,
@@ -173,7 +177,8 @@ class Launcher:
         self.has_joined = True
         record_user_modules()
         model = {"variables": variables, "untrained": untrained, "state_bytes": len(state)}
-        self._write(model | options, values, state)
+        pieces = values if isinstance(values, list) else [values]
+        self._write(model | options, *([*pieces, state] if self._sends_parameters else []))
         reply = self._read()
         if "refused" in reply:
             raise Refused(reply["refused"])

@@ -4,7 +4,7 @@ import abc
 import enum
 from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from numpy.typing import NDArray
 
@@ -21,6 +21,17 @@ class Kind(enum.Enum):
     STATISTIC = enum.auto()
     # Integers, random keys and masks. All workers start with those of rank 0.
     EXACT = enum.auto()
+
+
+class HostBytes(NamedTuple):
+    """The memory that a worker is certain to need, without that on a GPU."""
+
+    # Its parameters and buffers.
+    now: int = 0
+    # The gradients and the optimizer state that training adds.
+    added: int = 0
+    # The optimizer state on any device, which the servers hold for a checkpoint.
+    saved: int = 0
 
 
 class Replica(abc.ABC):
@@ -42,6 +53,10 @@ class Replica(abc.ABC):
     @abc.abstractmethod
     def write(self, arrays: Mapping[str, NDArray[Any]]) -> None:
         """Copies the arrays into the tensors of these names, which keep their dtypes."""
+
+    def host_bytes(self, runs_optimizer: bool) -> HostBytes:
+        """Returns the memory that training needs, as far as it is known."""
+        return HostBytes()
 
     def wait_for_steps(self) -> None:  # noqa: B027, optional
         """Waits for asynchronous steps, so that their collectives precede the next one."""

@@ -302,6 +302,9 @@ class Run:
     def values(self) -> Flat:
         """Internal: the parameters most recently received from the servers, as one flat array."""
         assert self._strategy is not None
+        variables = self._strategy.variables
+        if self._strategy.averages:
+            return variables.pack(self._strategy.replica, variables.empty())
         return self._strategy.connection.values
 
     start = values

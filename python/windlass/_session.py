@@ -122,20 +122,22 @@ def _connect(
     variables = Variables(replica, share, link.is_released_format)
     if link.init_from is not None:
         _load_initial_model(link, replica, variables, Path(link.init_from))
-    values = variables.pack(replica, variables.empty())
     if link.is_evaluator:
-        _serve_evaluations(link, replica, variables, values, evaluate)
+        _serve_evaluations(link, replica, variables, evaluate)
     state = {"tensors": variables.remainder(replica), "init_from": link.init_from}
     final_state = link.directory / FINAL_STATE_FILE
     if link.extends and final_state.exists():
         state = _tree.loads(final_state.read_bytes()) | {"tensors": state["tensors"]}
     options: dict[str, Any] = {"share": share, "examples": examples, "evaluates": evaluate is not None}
+    options["host_bytes"] = replica.host_bytes(runs_optimizer=share != "gradients")._asdict()
     if optimizer is not None:
         options["optimizer"] = optimizer.spec
     if share != "average":
         options["updates"] = _update_rules(variables, optimizer)
     untrained = "" if share == "average" else variables.omitted_digest(replica)
-    client = link.join(variables.declared, values, untrained, _tree.dumps(state), **options)
+    client = link.join(
+        variables.declared, variables.pieces(replica), untrained, _tree.dumps(state), **options
+    )
     _exit.on_error = _start_over_if_skipping
     atexit.register(_leave, os.getpid())
     return Connection(link, client, variables, share, optimizer)
@@ -147,8 +149,7 @@ def _load_initial_model(link: Launcher, replica: Replica, variables: Variables, 
     except Refused:
         if link.extends:
             # The launcher rejects this declaration, and says how the model differs from the run's.
-            values = variables.pack(replica, variables.empty())
-            link.join(variables.declared, values, "another model", share=link.share)
+            link.join(variables.declared, variables.pieces(replica), "another model", share=link.share)
         raise
 
 
@@ -165,7 +166,7 @@ def _update_rules(variables: Variables, optimizer: ServerOptimizer | None) -> li
 
 
 def _serve_evaluations(
-    link: Launcher, replica: Replica, variables: Variables, values: Flat, evaluate: Callable[[], Any] | None
+    link: Launcher, replica: Replica, variables: Variables, evaluate: Callable[[], Any] | None
 ) -> None:
     if evaluate is None:
         raise refused(
@@ -176,7 +177,7 @@ def _serve_evaluations(
         replica.write(variables.views(flat.copy()))
         return evaluate()
 
-    link.serve_evaluations(variables.declared, values, evaluate_snapshot)
+    link.serve_evaluations(variables.declared, variables.empty(), evaluate_snapshot)
 
 
 def _start_over_if_skipping(error: str) -> None:

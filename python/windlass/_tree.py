@@ -3,41 +3,86 @@
 The format is the length of a JSON header in 8 bytes, the header, and the bytes of all arrays in order.
 """
 
+import contextlib
 import hashlib
 import json
+import mmap
 import sys
+import tempfile
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from pathlib import Path
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 FORMAT = 1
+_IN_MEMORY_BYTES_MAX = 16 << 20
 _SEQUENCES: dict[str, type] = {"list": list, "tuple": tuple, "set": set}
 
 
-def dumps(tree: Any) -> bytes:
+class Serialized:
+    """A serialized tree in pieces, which may share their memory with its arrays. It can be part of a tree."""
+
+    def __init__(self, pieces: Iterable[Any], is_detached: bool = False) -> None:
+        self.pieces = [np.frombuffer(piece, np.uint8) for piece in pieces]
+        self._is_detached = is_detached
+
+    def __len__(self) -> int:
+        return sum(map(len, self.pieces))
+
+    def detached(self, directory: Path) -> "Serialized":
+        """Returns a copy that shares no memory. A large one is held in a temporary file in `directory`."""
+        if self._is_detached:
+            return self
+        if len(self) > _IN_MEMORY_BYTES_MAX:
+            with contextlib.suppress(OSError), tempfile.TemporaryFile(dir=directory) as file:
+                file.writelines(piece.data for piece in self.pieces)
+                file.flush()
+                return Serialized([mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)], is_detached=True)
+        return Serialized([bytes(self)], is_detached=True)
+
+    def __bytes__(self) -> bytes:
+        return b"".join(piece.data for piece in self.pieces)
+
+
+def serialize(tree: Any) -> Serialized:
     """Serializes dicts, lists, tuples, sets, numbers, strings, bytes, None, NumPy arrays and tensors.
+
+    The arrays are not copied, so the result is valid only until one of them changes.
 
     Raises:
         TypeError: If the tree contains anything else.
     """
+    return Serialized(_pieces(tree))
+
+
+def dumps(tree: Any) -> bytes:
+    """Like `serialize`, but returns a copy."""
+    return b"".join(_pieces(tree))
+
+
+def _pieces(tree: Any) -> list[Any]:
     buffers: list[Any] = []
     header = json.dumps({"format": FORMAT, "tree": _encode(tree, buffers)}).encode()
-    return b"".join([len(header).to_bytes(8, "little"), header, *buffers])
+    return [len(header).to_bytes(8, "little"), header, *buffers]
 
 
-def loads(data: bytes) -> Any:
-    """Returns the tree that `dumps` serialized.
+def loads(source: bytes | NDArray[np.uint8] | Serialized) -> Any:
+    """Returns the tree that was serialized. Any `Serialized` in it shares its memory with the source.
 
     Raises:
         ValueError: If the data is damaged or has another format.
     """
+    if isinstance(source, Serialized):
+        source = source.pieces[0] if len(source.pieces) == 1 else bytes(source)
+    data = memoryview(source) if isinstance(source, bytes) else source.data
     end = 8 + int.from_bytes(data[:8], "little")
-    header = json.loads(data[8:end])
+    header = json.loads(bytes(data[8:end]))
     if header["format"] != FORMAT:
         raise ValueError(f"the saved state has format {header['format']}, but only {FORMAT} is supported")
-    return _Decoder(memoryview(data)[end:]).decode(header["tree"])
+    return _Decoder(data[end:]).decode(header["tree"])
 
 
 def digest(arrays: Iterable[Any]) -> str:
@@ -62,6 +107,9 @@ def _encode(node: Any, buffers: list[Any]) -> Any:
     if isinstance(node, bytes):
         buffers.append(node)
         return ["bytes", len(node)]
+    if isinstance(node, Serialized):
+        buffers += node.pieces
+        return ["serialized", len(node)]
     if isinstance(node, Mapping):
         items = [[_encode(key, buffers), _encode(value, buffers)] for key, value in node.items()]
         return ["counter" if isinstance(node, Counter) else "dict", items]
@@ -97,6 +145,8 @@ class _Decoder:
                 return array if kind == "array" else array[()]
             case ["bytes", count]:
                 return bytes(self._take(count))
+            case ["serialized", count]:
+                return Serialized([self._take(count)])
             case ["dict" | "counter" as kind, items]:
                 decoded = {self.decode(key): self.decode(value) for key, value in items}
                 return decoded if kind == "dict" else Counter(decoded)

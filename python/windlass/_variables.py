@@ -7,7 +7,7 @@ import numpy as np
 
 from . import _tree
 from ._errors import refused
-from ._layout import Flat, FlatLayout
+from ._layout import Flat, FlatLayout, flatten
 from ._replica import Kind, Named, Replica
 
 # The servers store frozen parameters, so that a script can unfreeze them, unless there are more than these.
@@ -44,6 +44,10 @@ class Variables:
         """Copies the replica's variables into a buffer, and returns that."""
         self.layout.pack(replica.read(self.names).values(), into)
         return into
+
+    def pieces(self, replica: Replica) -> list[Flat]:
+        """Returns what `pack` would, as one array per variable and without a copy if possible."""
+        return [flatten(array) for array in replica.read(self.names).values()]
 
     def views(self, flat: Flat, without: Collection[str] = ()) -> Named:
         """Returns the variables in a buffer by name."""

@@ -103,3 +103,15 @@ def test_model_files_agree_with_the_safetensors_package(tmp_path):
         windlass.Refused, match=r"bias of shape \[2\], but the model expects \[1\]|weight of shape"
     ):
         _model_file.load_into(TorchReplica([torch.nn.Linear(3, 1)], []), tmp_path / "theirs", [])
+
+
+@pytest.mark.parametrize("length", [3, 5_000_000])
+def test_a_nested_tree_shares_memory_until_it_is_detached(tmp_path, length):
+    array = np.zeros(length, np.float32)
+    shared = _tree.serialize({"w": array})
+    detached = shared.detached(tmp_path)
+    array += 1
+    loaded = _tree.loads(_tree.dumps([shared, detached, b"end"]))
+    assert [_tree.loads(tree)["w"].sum() for tree in loaded[:2]] == [length, 0]
+    assert loaded[2] == b"end"
+    assert not list(tmp_path.iterdir())

@@ -11,6 +11,7 @@ pub mod audit;
 pub mod check;
 pub mod cluster;
 pub mod oracle;
+pub mod pieces;
 pub mod problem;
 pub mod scenario;
 pub mod seeds;

@@ -19,7 +19,7 @@ fn run(seed: u64, mode: Mode, optimizer: Optimizer) -> Config {
     Config {
         optimizer,
         problem,
-        checkpoints: Checkpoints { every: Every::Steps(2), keep: 1000 },
+        checkpoints: Checkpoints { every: Every::Steps(2), adaptive: false, keep: 1000 },
         server_restarts: Some((50_000, 2_000_000)),
         launcher: Launcher { restarts: 1000, after: (50_000, 500_000), tells: false },
         // Records are told once in a while: steps must not be over before.

@@ -155,6 +155,7 @@ fn scripts_match_their_oracle_whatever_goes_wrong() {
         "script calls",
         "script calls without a worker",
         "script calls that overflow",
+        "script chunks sent early",
         "script mismatches",
         "script messages",
         "script streams broken",

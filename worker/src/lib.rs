@@ -7,6 +7,7 @@ pub mod client;
 pub mod data;
 pub mod emulation;
 pub mod federated;
+pub mod loading;
 pub mod observer;
 mod overlap;
 pub mod training;

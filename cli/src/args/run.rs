@@ -21,6 +21,8 @@ pub(crate) struct SourceFlags {
     #[arg(long, value_name = "FILE", help_heading = "Custom worker")]
     pub(crate) worker_program: Option<PathBuf>,
     /// How often to save a checkpoint: 30s, 10min, 500steps (rounds in fedavg) or never
+    ///
+    /// Without this flag, the interval grows if checkpoints would take more than 5% of the time.
     #[arg(long, value_name = "INTERVAL", default_value_t = Every::Seconds(60), help_heading = "Checkpoints")]
     pub(crate) checkpoint_every: Every,
     /// Number of checkpoints to retain, or all

@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use windlass_common::exit::Exit;
-use windlass_common::plan::{Fedavg, Goal, KEEP_ALL, Mode, Model, OWN_MODEL, Partition, Plan, Scale, Schema};
+use windlass_common::plan::{
+    EVALUATE_NEVER, Fedavg, Goal, KEEP_ALL, Mode, Model, OWN_MODEL, Partition, Plan, Scale, Schema,
+};
 use windlass_worker::data::built_in::MNIST;
 use windlass_worker::data::{self, Dataset, Scaling, check_fit};
 use windlass_worker::models::by_name;
@@ -201,14 +203,12 @@ impl RunConfig {
     }
 
     fn evaluation_interval(&self, plan: &Plan, script: Option<&ModelSpec>) -> u64 {
-        // With this interval only the final model is evaluated, and the servers store no snapshots.
-        const NEVER: u64 = i64::MAX as u64;
         let needs_snapshots =
             script.is_none_or(|script| script.evaluates) || self.checkpoints.keep == KEEP_ALL;
         self.settings.optimization.evaluate_every.unwrap_or(match plan.goal() {
-            _ if !needs_snapshots => NEVER,
+            _ if !needs_snapshots => EVALUATE_NEVER,
             Goal::Rounds(_) => 1,
-            Goal::Examples(_) if script.is_some_and(|script| script.examples == 0) => NEVER,
+            Goal::Examples(_) if script.is_some_and(|script| script.examples == 0) => EVALUATE_NEVER,
             Goal::Examples(_) => (plan.data.train_examples / self.evaluations_per_epoch).max(1),
         })
     }

@@ -5,6 +5,7 @@ mod comparison;
 mod data;
 mod declaration;
 mod federated;
+mod memory;
 mod model_spec;
 mod plan;
 mod process_group;
@@ -15,6 +16,7 @@ mod settings;
 
 pub(crate) use comparison::Conditions;
 pub(crate) use data::Planned;
+pub(crate) use memory::{Memory, MemoryFloor};
 pub(crate) use model_spec::ModelSpec;
 pub(crate) use plan::lower_lr_flag;
 pub(crate) use run_config::{RunConfig, Workload, script_name};

@@ -26,6 +26,8 @@ pub(crate) struct ModelSpec {
     pub(crate) share: Option<Share>,
     /// The length of the opaque state that follows the initial parameters.
     pub(crate) state_bytes: u64,
+    /// The host memory of each worker, as far as the script knows it.
+    pub(crate) host_bytes: HostBytes,
     /// The default of the servers' learning rate.
     pub(crate) lr: Option<f64>,
     /// The number of clients, in federated modes.
@@ -44,6 +46,17 @@ pub(crate) struct ModelSpec {
     pub(crate) evaluates: bool,
     /// If the script has opened a process group, the timeout of its collectives. The variables are then a placeholder.
     pub(crate) process_group_timeout_s: Option<u32>,
+}
+
+/// The bytes of a worker's tensors that are not on a GPU.
+#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
+pub(crate) struct HostBytes {
+    /// Its parameters and buffers.
+    pub(crate) now: u64,
+    /// The gradients and the optimizer state that training adds.
+    pub(crate) added: u64,
+    /// The optimizer state on any device, which the checkpoints of an averaging run hold.
+    pub(crate) saved: u64,
 }
 
 impl ModelSpec {

@@ -28,7 +28,7 @@ impl RunConfig {
             plan.cluster.membership = Membership::Fixed;
         }
         if !self.given.has("checkpoint-every") {
-            plan.checkpoints.every = Every::Never;
+            (plan.checkpoints.every, plan.checkpoints.adaptive) = (Every::Never, false);
         }
     }
 

@@ -141,6 +141,7 @@ impl RunConfig {
         set(has("stall-timeout"), &mut cluster.stall_deadline_s, flags.stall_timeout);
         set(has("no-overlap"), &mut plan.training.overlap, false);
         set(has("checkpoint-every"), &mut plan.checkpoints.every, self.checkpoints.every);
+        set(has("checkpoint-every"), &mut plan.checkpoints.adaptive, false);
         set(has("keep"), &mut plan.checkpoints.keep, self.checkpoints.keep);
         set(has("log"), &mut plan.log, self.log);
     }

@@ -122,7 +122,11 @@ impl RunConfig {
 
     fn with_workload(workload: Workload, flags: &SourceFlags, given: Given) -> Outcome<Self> {
         Ok(Self {
-            checkpoints: Checkpoints { every: flags.checkpoint_every, keep: flags.keep },
+            checkpoints: Checkpoints {
+                every: flags.checkpoint_every,
+                adaptive: !given.has("checkpoint-every"),
+                keep: flags.keep,
+            },
             log: match flags.log {
                 LogFlag::Newest => LogKeeps::Newest,
                 LogFlag::All => LogKeeps::All,

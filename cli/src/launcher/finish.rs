@@ -49,8 +49,8 @@ pub(super) fn record_success(
     if outcome.stopped_at_checkpoint {
         export_latest_checkpoint(directory, plan)?;
     }
-    // The script of a process group may have replaced the plan's model, and nothing evaluates it.
-    let parameters = if plan.is_process_group() {
+    // The parameters are needed only for their metrics.
+    let parameters = if planned.scorer.is_none() && outcome.last.is_none() {
         Vec::new()
     } else {
         model_file::load(&directory.join(MODEL_FILE), plan)?

@@ -10,6 +10,7 @@ use windlass_transport::Role;
 
 use super::children::Exited;
 use super::exit_policy::{ExitAction, ExitContext, on_exit};
+use super::memory_check;
 use super::options::LaunchOptions;
 use super::processes::Processes;
 use super::programs::Programs;
@@ -82,7 +83,7 @@ async fn set_up(
     options: &LaunchOptions,
     interrupts: &mut Interrupts,
 ) -> Outcome<Processes> {
-    let programs = Programs::find(config.workload.program())?;
+    let programs = Programs::find(&config.workload)?;
     // Rank 0 makes the same checks. If they fail, there is no run to wait for.
     let mut plan = expected_plan(config, directory, node, interrupts).await?;
     if node.shares_directory() {
@@ -107,6 +108,8 @@ async fn set_up(
         }
     }
     let mut spec = node.spec(directory, plan.cluster.servers)?;
+    let workers = u32::from(node.worker().is_some());
+    memory_check::check(&plan, None, spec.roles.len() as u32 - workers, workers)?;
     if node.worker().is_some() {
         spec.data = config.data_path()?;
     }

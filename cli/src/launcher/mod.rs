@@ -15,6 +15,7 @@ pub(crate) mod identities;
 mod initial_state;
 mod json_lines;
 pub(crate) mod limit;
+mod memory_check;
 pub(crate) mod model_history;
 mod options;
 mod prepare;

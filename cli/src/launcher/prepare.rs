@@ -3,10 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use windlass_common::exit::Exit;
+use windlass_common::plan::Plan;
 use windlass_common::records::Evaluation;
 use windlass_transport::CongestionControl;
 
 use super::initial_state::{self, InitialState};
+use super::memory_check;
 use super::options::{LaunchOptions, Start};
 use super::programs::Programs;
 use super::script::{Declared, ScriptOptions, ScriptWorkers};
@@ -77,7 +79,7 @@ async fn start_new(
 ) -> Outcome<PreparedRun> {
     // Check as much as possible before the directory exists, so that a corrected command can use the same one.
     let draft = config.draft(location.name())?;
-    let programs = Programs::find(config.workload.program())?;
+    let programs = Programs::find(&config.workload)?;
     let initial_model = config.initial_model_file()?;
     options
         .checkpoints
@@ -104,6 +106,7 @@ async fn start_new(
         }
     };
     check_target(&options, &planned, model_spec.as_ref())?;
+    check_memory(&options, &planned.plan, model_spec.as_ref())?;
 
     let (name, directory) = claimed.map_or_else(|| location.claim(), Ok)?;
     let plan = &mut planned.plan;
@@ -148,7 +151,7 @@ async fn resume(
     }
     let before = run_dir::read_plan(&directory.join(PLAN_FILE))?;
     let draft = config.resumed_draft(&before)?;
-    let programs = Programs::find(config.workload.program())?;
+    let programs = Programs::find(&config.workload)?;
     let is_finished = directory.join(MODEL_FILE).exists();
     let mut declared = None;
     if is_finished && before.is_process_group() {
@@ -173,6 +176,7 @@ async fn resume(
     let mut planned = interrupts.run_blocking(move || planning.resumed_plan(&before)).await?;
     model_spec.iter().try_for_each(|script| config.adapt_to_process_group(script, &mut planned.plan))?;
     check_target(&options, &planned, model_spec.as_ref())?;
+    check_memory(&options, &planned.plan, model_spec.as_ref())?;
 
     let summary = summary::read(&directory).ok().flatten().unwrap_or_default();
     let checkpoints = claim_checkpoints(&options, &directory, &planned.plan.name)?;
@@ -211,6 +215,13 @@ fn split(Declared { spec, parameters, state }: Declared) -> (ModelSpec, InitialS
 fn claim_checkpoints(options: &LaunchOptions, directory: &Path, name: &str) -> Outcome<Option<String>> {
     let claim = |location| windlass_ps::claim_checkpoint_location(directory, name, location);
     options.checkpoints.as_deref().map(claim).transpose().or_exit(Exit::Usage)
+}
+
+fn check_memory(options: &LaunchOptions, plan: &Plan, script: Option<&ModelSpec>) -> Outcome<()> {
+    match &options.node {
+        None => memory_check::check(plan, script, plan.cluster.servers, plan.cluster.workers),
+        Some(_) => memory_check::check(plan, script, (!plan.cluster.dedicated).into(), 1),
+    }
 }
 
 fn check_target(options: &LaunchOptions, planned: &Planned, script: Option<&ModelSpec>) -> Outcome<()> {

@@ -141,19 +141,16 @@ impl Processes {
 
     /// Starts the process of this role, unless it is already running.
     pub(super) fn start(&mut self, role: Role) -> Outcome<()> {
+        if !self.children.has(role) {
+            let first_line = self.spawn(role)?;
+            if let Role::Server(_) = role {
+                self.first_lines.insert(role, first_line);
+            }
+        }
         if let (Role::Worker(worker), Some(script)) = (role, &self.script) {
             let (coordinator, identity) = (self.node.coordinator.clone(), self.node.identities.file(role)?);
-            script.admit(
-                worker,
-                Admission { coordinator, identity, connect_timeout_s: self.connect_timeout_s },
-            );
-        }
-        if self.children.has(role) {
-            return Ok(());
-        }
-        let first_line = self.spawn(role)?;
-        if let Role::Server(_) = role {
-            self.first_lines.insert(role, first_line);
+            let admission = Admission { coordinator, identity, connect_timeout_s: self.connect_timeout_s };
+            script.admit(worker, admission, self.children.exit_of(role));
         }
         Ok(())
     }
@@ -247,7 +244,8 @@ impl Processes {
         }
         let file = if is_server { &self.programs.server } else { &self.programs.worker };
         // Without these variables, the process would set them and re-execute itself.
-        let environment = memory_variables().iter().map(|(name, value)| (name.into(), value.into()));
+        let environment =
+            memory_variables(self.programs.is_script).iter().map(|(name, value)| (name.into(), value.into()));
         Ok(Program {
             file: file.clone(),
             arguments,

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use windlass_common::exit::Exit;
 
+use crate::config::Workload;
 use crate::error::{Failure, Outcome};
 
 /// The executables that the launcher starts.
@@ -14,11 +15,14 @@ pub(super) struct Programs {
     pub(super) worker: PathBuf,
     /// A custom worker gets only the two flags that are documented for it.
     pub(super) is_custom_worker: bool,
+    /// Whether a script takes the place of the worker.
+    pub(super) is_script: bool,
 }
 
 impl Programs {
-    /// Looks next to the running executable, then on `PATH`. `custom_worker` replaces `windlass-worker`.
-    pub(super) fn find(custom_worker: Option<&Path>) -> Outcome<Self> {
+    /// Looks next to the running executable, then on `PATH`. A custom worker replaces `windlass-worker`.
+    pub(super) fn find(workload: &Workload) -> Outcome<Self> {
+        let (custom_worker, is_script) = (workload.program(), workload.script().is_some());
         let worker = match custom_worker {
             None => find_installed("windlass-worker")?,
             // A bare file name would otherwise be looked up on `PATH`.
@@ -30,7 +34,12 @@ impl Programs {
                 return Err(Failure::usage(format!("`--worker-program {}` {problem}", file.display())));
             }
         };
-        Ok(Self { server: find_installed("windlass-ps")?, worker, is_custom_worker: custom_worker.is_some() })
+        Ok(Self {
+            server: find_installed("windlass-ps")?,
+            worker,
+            is_custom_worker: custom_worker.is_some(),
+            is_script,
+        })
     }
 }
 

@@ -6,9 +6,9 @@ use std::fmt::Display;
 
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{
-    Checkpoints, Clients, Cluster, Codecs, Data, Every, Fedavg, Heterogeneity, Interval, KEEP_ALL, LEASE_S,
-    LocalWork, LogKeeps, Membership, Mode, Model, OWN_MODEL, Partition, Plan, STALL_DEADLINE_S, Sampler,
-    StalenessScaling, StragglerWork, Training,
+    Checkpoints, Clients, Cluster, Codecs, Data, EVALUATE_NEVER, Every, Fedavg, Heterogeneity, Interval,
+    KEEP_ALL, LEASE_S, LocalWork, LogKeeps, Membership, Mode, Model, OWN_MODEL, Partition, Plan,
+    STALL_DEADLINE_S, Sampler, StalenessScaling, StragglerWork, Training,
 };
 use windlass_common::records::Summary;
 use windlass_common::schedule::{Schedule, Shape};
@@ -238,7 +238,7 @@ impl List {
         self.of(SettingKind::Derived).add(
             "evaluate-every",
             match plan.mode {
-                _ if evaluate_every > plan.goal().total() || evaluate_every == i64::MAX as u64 => {
+                _ if evaluate_every > plan.goal().total() || evaluate_every == EVALUATE_NEVER => {
                     "only at the end".to_owned()
                 }
                 Mode::Fedavg(_) => counted(evaluate_every, "round"),
@@ -323,7 +323,8 @@ impl List {
         self.add_some("link-rate", link_rate);
     }
 
-    fn operations(&mut self, cluster: &Cluster, &Checkpoints { every, keep }: &Checkpoints, log: LogKeeps) {
+    fn operations(&mut self, cluster: &Cluster, checkpoints: &Checkpoints, log: LogKeeps) {
+        let &Checkpoints { every, adaptive, keep } = checkpoints;
         let &Cluster {
             servers: _,
             dedicated: _,
@@ -349,7 +350,7 @@ impl List {
         ] {
             self.add_some(name, (seconds != default).then(|| format!("{seconds}s")));
         }
-        self.add_unless("checkpoint-every", every, Every::Never);
+        self.add_some("checkpoint-every", (every != Every::Never && !adaptive).then_some(every));
         self.add_some("keep", (keep == KEEP_ALL).then_some("all"));
         self.add_some("log", (log == LogKeeps::All).then_some("all"));
     }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use safetensors::{Dtype, SafeTensors};
 use serde::Deserialize;
-use windlass_checkpoint::{NAMES, Tensor, metadata, write_file};
+use windlass_checkpoint::{ModelTensor, NAMES, metadata, write_model};
 use windlass_common::exit::Exit;
 use windlass_common::ids::VariableId;
 use windlass_common::plan::Plan;
@@ -101,11 +101,13 @@ pub(crate) fn names(file: &Path) -> Outcome<ModelNames> {
 /// If the file cannot be written.
 pub(crate) fn write(file: &Path, plan: &Plan, parameters: &[f32]) -> Outcome<()> {
     let layout = plan.layout().or_exit(Exit::Input)?;
-    let tensors = layout.variables().iter().zip(layout.ranges()).map(|(variable, range)| {
-        (variable.name.as_str(), Tensor::new(variable.shape.iter().copied(), &parameters[range]))
+    let tensors = layout.variables().iter().zip(layout.ranges()).map(|(variable, range)| ModelTensor {
+        name: &variable.name,
+        shape: &variable.shape,
+        slices: vec![&parameters[range]],
     });
-    let bytes = safetensors::serialize(tensors, metadata(&plan.data.schema)).or_exit(Exit::System)?;
-    write_file(file, &[&bytes]).or_fail(Exit::System, format!("could not write {}", file.display()))
+    write_model(file, tensors.collect(), None, metadata(&plan.data.schema))
+        .or_fail(Exit::System, format!("could not write {}", file.display()))
 }
 
 fn deserialize(bytes: &[u8]) -> Result<SafeTensors<'_>, String> {

@@ -1,4 +1,4 @@
-//! Writes the values of a checkpoint as one plain safetensors file.
+//! Writes a model, or the values of a checkpoint, as one plain safetensors file.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -6,9 +6,10 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-use safetensors::tensor::{Dtype, View};
+use safetensors::tensor::{Dtype, SafeTensorError, View};
 use serde::Serialize;
-use windlass_common::plan::Schema;
+use windlass_common::blob::bytes_of_floats;
+use windlass_common::plan::{Scale, Schema};
 
 use crate::checkpoint::{Checkpoint, Kind, Request};
 use crate::error::Damage;
@@ -61,25 +62,48 @@ pub fn export<'a>(
         .map(|(&(variable, ..), out)| Request { variable, kind: Kind::Values, start: 0, out, updates: 0 })
         .collect();
     checkpoint.read_all(&mut requests)?;
-    if let (Some(scale), [weights, biases, ..]) = (&schema.scale, &mut values[..]) {
-        scale.fold(tensors[0].1, weights, biases);
+    let tensors = tensors.iter().zip(&values);
+    let tensors =
+        tensors.map(|(&(name, shape, _), values)| ModelTensor { name, shape, slices: vec![values] });
+    write_model(path, tensors.collect(), schema.scale.as_ref(), metadata(schema))
+        .map_err(|source| ExportError::Write { path: path.display().to_string(), source })
+}
+
+/// Writes a model file, whole or not at all. Only one tensor at a time is copied. With `scale`, the first layer is
+/// converted so that it takes unscaled features.
+///
+/// # Errors
+/// If the file cannot be written.
+pub fn write_model(
+    path: &Path,
+    tensors: Vec<ModelTensor<'_>>,
+    scale: Option<&Scale>,
+    metadata: Option<HashMap<String, String>>,
+) -> io::Result<()> {
+    let mut first_layer = Vec::new();
+    if let (Some(scale), [weight, bias, ..]) = (scale, &tensors[..]) {
+        let (mut weights, mut biases) = (weight.slices.concat(), bias.slices.concat());
+        scale.fold(weight.shape, &mut weights, &mut biases);
+        first_layer = vec![weights, biases];
     }
-    let views: Vec<(&str, Tensor<'_>)> = tensors
-        .iter()
-        .zip(&values)
-        .map(|(&(variable, shape, _), values)| (variable, Tensor::new(shape.iter().copied(), values)))
-        .collect();
+    let view = |(index, ModelTensor { name, shape, slices })| {
+        let slices = first_layer.get(index).map_or(slices, |folded: &Vec<f32>| vec![folded]);
+        (name, Tensor { shape: Vec::from_iter(shape.iter().map(|&side| side as usize)), slices })
+    };
+    let views = Vec::from_iter(tensors.into_iter().enumerate().map(view));
     write_whole(path, |temporary| {
         // The library replaces our file, which follows the umask, by one that only its owner can read.
         let permissions = fs::metadata(temporary)?.permissions();
-        safetensors::serialize_to_file(views, metadata(schema), temporary).map_err(io::Error::other)?;
+        safetensors::serialize_to_file(views, metadata, temporary).map_err(|error| match error {
+            SafeTensorError::IoError(error) => error,
+            other => io::Error::other(other),
+        })?;
         let file = File::open(temporary)?;
         if file.metadata()?.permissions() != permissions {
             file.set_permissions(permissions)?;
         }
         Ok(file)
     })
-    .map_err(|source| ExportError::Write { path: path.display().to_string(), source })
 }
 
 /// The key under which a model's file has the names of its classes and features.
@@ -99,18 +123,21 @@ pub fn metadata(schema: &Schema) -> Option<HashMap<String, String>> {
     (!classes.is_empty()).then(|| HashMap::from([(NAMES.to_owned(), names)]))
 }
 
-/// A variable as it is written to a safetensors file.
+/// A variable of a model file.
 #[derive(Debug)]
-pub struct Tensor<'a> {
-    shape: Vec<usize>,
-    values: &'a [f32],
+pub struct ModelTensor<'a> {
+    /// Its name.
+    pub name: &'a str,
+    /// Its shape.
+    pub shape: &'a [u64],
+    /// Its elements row by row, in consecutive slices.
+    pub slices: Vec<&'a [f32]>,
 }
 
-impl<'a> Tensor<'a> {
-    /// Values in this shape, row by row; as many as the product of its sides.
-    pub fn new(shape: impl IntoIterator<Item = u64>, values: &'a [f32]) -> Self {
-        Self { shape: shape.into_iter().map(|side| side as usize).collect(), values }
-    }
+/// A [`ModelTensor`] as the `safetensors` crate takes it.
+struct Tensor<'a> {
+    shape: Vec<usize>,
+    slices: Vec<&'a [f32]>,
 }
 
 impl View for Tensor<'_> {
@@ -123,10 +150,13 @@ impl View for Tensor<'_> {
     }
 
     fn data(&self) -> Cow<'_, [u8]> {
-        bytemuck::cast_slice(self.values).into()
+        match self.slices[..] {
+            [whole] => bytes_of_floats(whole).into(),
+            _ => Vec::from_iter(self.slices.iter().map(|slice| bytes_of_floats(slice))).concat().into(),
+        }
     }
 
     fn data_len(&self) -> usize {
-        self.values.len() * 4
+        self.slices.iter().map(|slice| size_of_val(*slice)).sum()
     }
 }

@@ -29,7 +29,7 @@ mod store;
 pub use checkpoint::{Checkpoint, Cut, Kind, Request};
 pub use directory::{create_directory, sync_parent};
 pub use error::{Damage, StoreError};
-pub use export::{ExportError, NAMES, Tensor, export, metadata};
+pub use export::{ExportError, ModelTensor, NAMES, export, metadata, write_model};
 pub use history::{Contents, Listed, Pruner, Skipped, Summary, list, newest, prune};
 pub use local::{LocalStore, write_file};
 pub use manifest::{Manifest, write_manifest};

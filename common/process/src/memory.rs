@@ -11,20 +11,25 @@
 const KEPT: [(&str, &str); 2] =
     [("MALLOC_TRIM_THRESHOLD_", "67108864"), ("MALLOC_MMAP_THRESHOLD_", "131072")];
 
+/// The same for a server of collective calls, whose chunks of 512 KiB would otherwise each be fresh pages.
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+const KEPT_WITH_CHUNKS: [(&str, &str); 2] = [KEPT[0], ("MALLOC_MMAP_THRESHOLD_", "1048576")];
+
 /// The variables with these settings, for the environment of a program that is started. Empty if this
 /// program's own environment already configures the allocator.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
-pub fn memory_variables() -> &'static [(&'static str, &'static str)] {
+pub fn memory_variables(serves_chunks: bool) -> &'static [(&'static str, &'static str)] {
     let is_set = |name: &str| std::env::var_os(name).is_some();
     match is_set("GLIBC_TUNABLES") || KEPT.iter().any(|(name, _)| is_set(name)) {
         true => &[],
+        false if serves_chunks => &KEPT_WITH_CHUNKS,
         false => &KEPT,
     }
 }
 
 /// The allocator of this system has no such settings.
 #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
-pub fn memory_variables() -> &'static [(&'static str, &'static str)] {
+pub fn memory_variables(_serves_chunks: bool) -> &'static [(&'static str, &'static str)] {
     &[]
 }
 
@@ -36,7 +41,7 @@ pub(crate) fn keep_memory() {
     {
         use std::os::unix::process::CommandExt;
 
-        if memory_variables().is_empty() {
+        if memory_variables(false).is_empty() {
             return;
         }
         let Ok(program) = std::env::current_exe() else { return };

@@ -21,6 +21,9 @@ pub const EVERY_SECONDS_MAX: u64 = 7 * 86_400;
 pub struct Checkpoints {
     /// How often.
     pub every: Every,
+    /// Whether an interval in seconds grows when checkpoints are slow, so that they take under 5% of the time.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub adaptive: bool,
     /// The number of newest checkpoints that are kept, or [`KEEP_ALL`]. Older ones are removed.
     #[serde(serialize_with = "write_keep", deserialize_with = "read_keep")]
     pub keep: u32,
@@ -49,7 +52,7 @@ fn read_keep<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u32, D
 
 impl Default for Checkpoints {
     fn default() -> Self {
-        Self { every: Every::Never, keep: 2 }
+        Self { every: Every::Never, adaptive: false, keep: 2 }
     }
 }
 

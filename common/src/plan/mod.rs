@@ -45,6 +45,8 @@ pub const FORMAT: u32 = 4;
 pub const FORMAT_MIN: u32 = 2;
 /// The name of a model that only a user's own worker program knows.
 pub const OWN_MODEL: &str = "own";
+/// As [`Training::evaluate_every`]: only the final model is evaluated.
+pub const EVALUATE_NEVER: u64 = i64::MAX as u64;
 /// Longest text of a plan, in bytes.
 pub const TEXT_BYTES_MAX: usize = 16 << 20;
 /// Most workers of one run; every server has a connection to each.
@@ -473,6 +475,11 @@ impl Plan {
                 Goal::Examples((examples as u64).max(1))
             }
         }
+    }
+
+    /// Whether the servers retain the parameters at evaluation points, which begin with the initial ones.
+    pub fn has_snapshots(&self) -> bool {
+        self.training.evaluate_every != EVALUATE_NEVER || self.checkpoints.keep == KEEP_ALL
     }
 
     /// Whether the training is over when all workers have done their part, and not before.

@@ -16,7 +16,7 @@ pub const CHUNK_ELEMENTS_MAX: u32 = 1 << 17;
 pub const CHUNK_BYTES_MAX: u32 = 4 * CHUNK_ELEMENTS_MAX;
 /// Most segments in one chunk, which bounds its header.
 pub const SEGMENTS_MAX: usize = 1024;
-/// Longest note of a reduce, in bytes. Notes are sent with the first chunk.
+/// Longest note of a reduce, in bytes. Notes are sent with the last chunk.
 pub const NOTE_BYTES_MAX: usize = 64 << 10;
 /// Longest tag of a call, in bytes.
 pub const TAG_BYTES_MAX: usize = 1024;
@@ -147,7 +147,7 @@ pub struct Chunk {
     pub window: u32,
     /// The weight in the mean. With 0 the chunk carries no elements.
     pub weight: f64,
-    /// False if an element of the whole call is not finite. Then the chunk carries no elements.
+    /// False if a codec has met an element of the call that is not finite. Then the chunk carries no elements.
     pub is_finite: bool,
     pub segments: Vec<Segment>,
     pub opaque: Opaque,

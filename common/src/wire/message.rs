@@ -52,6 +52,9 @@ pub enum Body {
     JoinWorker { process: u32, is_loading: bool },
     /// A worker has loaded its data, and is ready to train.
     Loaded,
+    /// From a launcher, with a worker's identity: that worker's process is alive, and is loading its model and data
+    /// for as long as this stream is open.
+    Starting,
     /// A server offers itself. Others reach it at `address`, or else at this port of the address that it
     /// connects from. `copies` describes in JSON the shards that it has from an earlier lineage of the run.
     JoinServer { address: Option<String>, port: u16, copies: Vec<String> },
@@ -162,8 +165,8 @@ pub enum Body {
     Upload { number: u64, state_bytes: Option<u64>, payload_bytes: u64 },
     /// The shard has the upload. Only the counts of shard 0 are current.
     Uploaded { counts: WorkCounts },
-    /// Asks for the shard's parameters and state, as soon as the run has started.
-    Fetch,
+    /// Asks for the shard's parameters, state or both, as soon as the run has started.
+    Fetch(super::Fetch),
     /// The answer to that, with a payload like that of [`Body::Upload`].
     Fetched { publication: PublicationId, state_bytes: u64, payload_bytes: u64 },
 
@@ -283,6 +286,11 @@ pub struct Pull {
     /// Whether the payload goes into the memory that still holds that version. Then unchanged values within a
     /// slice are not sent either.
     pub in_place: bool,
+}
+
+impl Pull {
+    /// In place of a slice, for a pull that only waits: its answer has no parameters.
+    pub const NO_SLICE: u32 = u32::MAX;
 }
 
 /// Values of a shard.
@@ -409,6 +417,8 @@ pub enum Order {
     Flush { number: u64 },
     /// To shard 0 of an averaging run: a checkpoint is wanted. It reports [`Report::RestartPoint`].
     WantCheckpoint,
+    /// In an averaging run: training has continued past the restart point, so no further checkpoint will hold it.
+    DropRestartPoint,
     /// To shard 0 of an averaging run: training is to stop.
     WantStop,
 }

@@ -26,7 +26,7 @@ pub use profile::{Activity, Profile, Source, Span, Times};
 pub use reject::Reject;
 pub use replica::{Clock, LogEntry, LoggedPush, Previous, Replicas, ShardCopy, StateSize};
 pub use script::{
-    Answer, ModelVariable, POST_KEY_BYTES_MAX, POST_KEYS_MAX, POST_VALUE_BYTES_MAX, POSTS_BYTES_MAX,
+    Answer, Fetch, ModelVariable, POST_KEY_BYTES_MAX, POST_KEYS_MAX, POST_VALUE_BYTES_MAX, POSTS_BYTES_MAX,
     PublicationId, Question, RankNotice, STATE_BYTES_MAX, StageInfo, WorkCounts,
 };
 pub use status::{
@@ -35,7 +35,7 @@ pub use status::{
 };
 
 /// The version of the messages. A program of another version is refused for that.
-pub const PROTOCOL: u16 = 23;
+pub const PROTOCOL: u16 = 24;
 /// Longest header, in bytes. A plan with the most variables fits.
 pub const HEADER_BYTES_MAX: usize = 32 << 20;
 

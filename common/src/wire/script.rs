@@ -26,13 +26,21 @@ pub enum Question {
     /// `Leave` if the worker exits while it is idle.
     Barrier { stage: Stage, report: WorkerReport },
     /// Every shard has the upload with this number, which is to replace the parameters. `counts` is what shard 0
-    /// answered.
-    Publish { upload: u64, has_state: bool, counts: WorkCounts },
+    /// answered, and `upload_us` is how long the upload took.
+    Publish { upload: u64, has_state: bool, counts: WorkCounts, upload_us: u64 },
     /// Stores the worker's latest value under a key, and asks for those of all workers.
     Post { key: String, value: Vec<u8> },
     /// The script of a process group has built its model. The run starts again with it, which closes every
     /// connection, so only a rejection is answered.
     DefineModel(Vec<ModelVariable>),
+}
+
+/// What a worker fetches from a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct Fetch {
+    pub parameters: bool,
+    /// The script's state. An averaging run has it only until training continues past its restart point.
+    pub state: bool,
 }
 
 /// A tensor of [`Question::DefineModel`].

@@ -53,6 +53,10 @@ use stored::{Change, StoredSlice};
 /// given back.
 const SPARES_MAX: usize = 8;
 
+/// A shard with more parameters than this sets no memory aside for checkpoints, and keeps only one spare buffer per
+/// slice. Otherwise an Adam run would hold four more copies of a large model at all times.
+const SMALL_MAX: usize = 1 << 22;
+
 /// The values of one slice, which do not change while anything holds them.
 pub type SliceValues = Arc<Vec<f32>>;
 /// Encoded values, as they are sent.
@@ -164,6 +168,8 @@ pub struct Store {
     shown: Option<Snapshot>,
     /// Spare buffers that each slice is given before the next update.
     room: usize,
+    /// The most unused spare buffers that each slice keeps.
+    spares_max: usize,
     /// Most earlier versions that are kept elsewhere. This many more spare buffers are kept.
     kept_elsewhere: usize,
     hands: Option<Arc<dyn ForkJoin>>,
@@ -175,8 +181,8 @@ pub struct Store {
 
 impl Store {
     /// Makes the initial values of one shard. They follow from the seed and each variable's name alone. If
-    /// checkpoints are taken every so often, the first update sets aside the memory that one needs, so that
-    /// the first is as fast as the others.
+    /// checkpoints are taken every so often, the first update of a small shard sets aside the memory that one
+    /// needs, so that the first is as fast as the others.
     pub fn new(
         layout: &Layout,
         placement: &Placement,
@@ -191,8 +197,8 @@ impl Store {
             reference: None,
         };
         let slices = placement.of_shard(shard).iter().map(slice).collect();
-        let room = if every == Every::Never { 0 } else { room_for_checkpoints(&optimizer) };
-        Self { room, ..Self::restored(placement, shard, optimizer, Version(0), slices) }
+        let store = Self::restored(placement, shard, optimizer, Version(0), slices);
+        if every == Every::Never { Self { room: 0, ..store } } else { store }
     }
 
     /// Restores the slices of a checkpoint, in the order of the shape, at its version. It sets memory aside
@@ -228,9 +234,23 @@ impl Store {
             stored
         };
         let slices: Vec<StoredSlice> = parts.iter().zip(slices).map(stored).collect();
-        let room = room_for_checkpoints(&optimizer);
+        let (room, spares_max) = match offset <= SMALL_MAX {
+            true => (room_for_checkpoints(&optimizer), SPARES_MAX + optimizer.state_vectors()),
+            false => (0, 1),
+        };
         let (shown, hands, sent_in, reference) = (None, None, None, None);
-        Self { optimizer, version, slices, shown, room, kept_elsewhere: 0, hands, sent_in, reference }
+        Self {
+            optimizer,
+            version,
+            slices,
+            shown,
+            room,
+            spares_max,
+            kept_elsewhere: 0,
+            hands,
+            sent_in,
+            reference,
+        }
     }
 
     /// From now on each variable is updated by its own rule; none means all by the shard's optimizer and rate.
@@ -449,10 +469,7 @@ impl Store {
     fn next_version(&mut self, mut make: impl FnMut(Change<'_>)) {
         self.version = self.version.next();
         self.shown = None;
-        let (room, spares_max) = (
-            std::mem::take(&mut self.room),
-            SPARES_MAX + self.optimizer.state_vectors() + self.kept_elsewhere,
-        );
+        let (room, spares_max) = (std::mem::take(&mut self.room), self.spares_max + self.kept_elsewhere);
         // Slices are updated from the last to the first, as the values of each are.
         for slice in self.slices.iter_mut().rev() {
             while slice.spares.len() < room {

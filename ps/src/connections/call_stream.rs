@@ -86,7 +86,7 @@ impl Reader {
                 Body::Upload { number, state_bytes, payload_bytes } => {
                     ScriptRequestKind::Upload(self.read_upload(number, state_bytes, payload_bytes).await?)
                 }
-                Body::Fetch => ScriptRequestKind::Fetch,
+                Body::Fetch(wanted) => ScriptRequestKind::Fetch(wanted),
                 _ => return Err(SessionError::Refused(Reject::NotAllowed { role: self.peer.to_string() })),
             };
             self.shard.request(Event::Script(ScriptRequest { session: self.session, from, kind })).await;

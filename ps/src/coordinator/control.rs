@@ -10,6 +10,7 @@ use rkyv::util::AlignedVec;
 use tokio::sync::mpsc;
 use windlass_common::ids::ServerId;
 use windlass_common::ids::ShardId;
+use windlass_common::placement::Placement;
 use windlass_common::plan::Plan;
 use windlass_common::recorder::spans_max;
 use windlass_common::wire::{Body, Header, Profile, Reject, Report, Source, check_metrics};
@@ -94,6 +95,7 @@ impl Reader {
             (Body::JoinWorker { process, is_loading }, Role::Worker(worker)) => {
                 Event::WorkerJoined { session, worker, process, is_loading }
             }
+            (Body::Starting, Role::Worker(worker)) => Event::WorkerStarting { session, worker },
             (Body::Loaded, Role::Worker(_)) => Event::WorkerLoaded { session },
             (Body::Heartbeat { step, local_steps, traffic, profile, overruns }, Role::Worker(_)) => {
                 self.profiles(vec![*profile]).await?;
@@ -190,17 +192,20 @@ impl Reader {
         }
         let input = match report {
             Report::Final { payload_bytes, .. } => {
-                let values = plan.placement().map_or(0, |p| p.values_of(shard));
+                let lengths =
+                    |of: Placement| Vec::from_iter(of.of_shard(shard).iter().map(|slice| slice.len));
+                let lengths = plan.placement().map(lengths).unwrap_or_default();
+                let values: u64 = lengths.iter().sum();
                 if payload_bytes != values * 4 {
                     let (expected, found) = (values * 4, payload_bytes);
                     return Err(SessionError::Refused(Reject::WrongPayload { expected, found }));
                 }
-                let mut values = vec![0.0_f32; values as usize];
-                for piece in values.chunks_mut(RESULT_PIECE_FLOATS) {
+                let mut values = Vec::from_iter(lengths.iter().map(|&len| vec![0.0_f32; len as usize]));
+                for piece in values.iter_mut().flat_map(|slice| slice.chunks_mut(RESULT_PIECE_FLOATS)) {
                     self.receiver.payload(cast_slice_mut(piece)).await?;
                     tell(&self.control.inputs, Input::Event(Event::ResultArriving)).await;
                 }
-                Input::Result { shard, report, values }
+                Input::Result { shard, report, values: values.into_iter().map(Arc::new).collect() }
             }
             report => Input::Event(Event::Report { shard, report }),
         };

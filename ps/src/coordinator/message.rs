@@ -11,6 +11,7 @@ use windlass_common::records::Overruns;
 use windlass_common::wire::{Begins, Body, Envelope, Profile, Replicas, Report, Stop};
 use windlass_ps_core::SessionId;
 use windlass_ps_core::coordinator::Event;
+use windlass_ps_core::store::SliceValues;
 use windlass_transport::Connection;
 
 use crate::coordinator::counted::Counted;
@@ -40,7 +41,7 @@ pub(crate) enum Input {
     /// The emulated steps of a worker since its previous heartbeat.
     Overruns(Overruns),
     /// A shard's part of the result, slice by slice in order.
-    Result { shard: ShardId, report: Report, values: Vec<f32> },
+    Result { shard: ShardId, report: Report, values: Vec<SliceValues> },
     /// A shard of this process.
     LocalShard { shard: ShardId, link: ShardHandle },
 }

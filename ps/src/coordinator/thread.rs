@@ -15,6 +15,7 @@ use windlass_common::records::{COMPLETED, Event as LoggedEvent, EventLine, Round
 use windlass_common::wire::{Begins, Body, Envelope, Order, Record, Report, Stop, Task};
 use windlass_ps_core::SessionId;
 use windlass_ps_core::coordinator::{Complete, Coordinator, Effect, Event, Placed};
+use windlass_ps_core::store::SliceValues;
 use windlass_transport::{Connection, Role};
 
 use crate::checkpoint::writer::{CheckpointWriter, ManifestState, WrittenPart};
@@ -153,7 +154,7 @@ struct Thread {
     logged: BTreeMap<ShardId, u64>,
     told: BTreeMap<ShardId, u64>,
     told_at: Instant,
-    results: BTreeMap<ShardId, Vec<f32>>,
+    results: BTreeMap<ShardId, Vec<SliceValues>>,
     effects: Vec<Effect>,
     /// Why the last decision is not written down; empty if it is.
     undecided: String,

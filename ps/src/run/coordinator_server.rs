@@ -204,7 +204,6 @@ async fn lineage(
                 ShardMessage::Final { snapshot, partial } => {
                     let _ = to_coordinator.send(measured(&meters));
                     let (report, values) = result(&snapshot, partial);
-                    let values = values.iter().flat_map(|v| v.iter().copied()).collect();
                     Input::Result { shard, report, values }
                 }
             };

@@ -6,10 +6,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use windlass_checkpoint::{Tensor, create_directory, write_file};
+use windlass_checkpoint::{ModelTensor, create_directory, write_file, write_model};
 use windlass_common::ids::ShardId;
 use windlass_common::plan::Plan;
 use windlass_common::records::Summary;
+use windlass_ps_core::store::SliceValues;
 
 /// The folder for checkpoints in the run directory, unless another location is given.
 pub const CHECKPOINTS: &str = "checkpoints";
@@ -74,28 +75,26 @@ impl RunDirectory {
         self.write(STATUS_FILE, &serde_json::to_vec(status)?)
     }
 
-    /// Writes the model with the variables' own names. `shards` holds each shard's slices end to end.
+    /// Writes the model with the variables' own names. `shards` holds each shard's slices in order.
     pub(crate) fn write_model(
         &self,
         plan: &Plan,
-        shards: &BTreeMap<ShardId, Vec<f32>>,
+        shards: &BTreeMap<ShardId, Vec<SliceValues>>,
     ) -> anyhow::Result<()> {
-        let (layout, placement) = (plan.layout()?, plan.placement()?);
-        let mut values = vec![0.0_f32; layout.total() as usize];
-        for (&shard, part) in shards {
-            let mut rest = part.as_slice();
-            for slice in placement.of_shard(shard) {
-                let (now, later) = rest.split_at(slice.len as usize);
-                let start = layout.range(slice.variable).start + slice.start as usize;
-                values[start..start + now.len()].copy_from_slice(now);
-                rest = later;
+        let (variables, placement) = (&plan.model.variables, plan.placement()?);
+        let mut tensors = Vec::from_iter(variables.iter().map(|variable| ModelTensor {
+            name: &variable.name,
+            shape: &variable.shape,
+            slices: Vec::new(),
+        }));
+        // The slices of a variable lie on the shards in order.
+        for (&shard, slices) in shards {
+            for (slice, values) in placement.of_shard(shard).iter().zip(slices) {
+                tensors[slice.variable.index()].slices.push(values);
             }
         }
-        plan.result_schema().finish(layout.variables(), &mut values);
-        let tensors = layout.variables().iter().zip(layout.ranges()).map(|(variable, range)| {
-            (variable.name.as_str(), Tensor::new(variable.shape.iter().copied(), &values[range]))
-        });
-        let bytes = safetensors::serialize(tensors, windlass_checkpoint::metadata(&plan.data.schema))?;
-        self.write(MODEL_FILE, &bytes)
+        let (path, names) = (self.0.join(MODEL_FILE), windlass_checkpoint::metadata(&plan.data.schema));
+        write_model(&path, tensors, plan.result_schema().scale.as_ref(), names)
+            .with_context(|| format!("could not write {}", path.display()))
     }
 }

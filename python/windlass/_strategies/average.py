@@ -23,6 +23,7 @@ from .statistics import Statistics
 # What each worker sends with its gradients: whether it had a real batch, whether it has loaded weights, a
 # hash of its optimizer settings, a hash of its first gradient, and a hash of its fingerprint if it has one.
 _HEADER = struct.Struct("<??III")
+_ACTIVITY = "averaging gradients"
 
 
 class Average(Strategy):
@@ -36,6 +37,9 @@ class Average(Strategy):
         self.peers = Peers(connection)
         self._checkpoints = checkpoint.Checkpoints(self, self.peers)
         self._mean = np.empty(0, np.float32)
+        # The weight of an exchange in place, and the metrics that are held back while it lasts.
+        self._weight = 0.0
+        self._deferred_metrics: dict[str, float] | None = None
         self._exchanges = 0
         self._begins_step = True
         # Whether the script has gradients that a restart would lose.
@@ -88,19 +92,49 @@ class Average(Strategy):
         size = sum(len(gradient) for gradient in gradients)
         if len(self._mean) != size:
             self._mean = np.empty(size, np.float32)
+        header, work = self._header(gradients, weight, settings), self._work(examples, loss)
+        result = self.client.reduce(gradients, self._mean, weight, _ACTIVITY, header + note, True, work)
+        return self._mean, self._receive(result, is_finite(self._mean))
+
+    def begin_in_place(self, lengths: list[int], weight: float, examples: int, loss: float | None) -> None:
+        """Begins an `average_gradients` that overwrites gradients of these lengths with their mean."""
+        self.before_step()
+        self.client.begin_reduce(lengths, weight, _ACTIVITY, self._work(examples, loss))
+        self._weight, self._deferred_metrics = weight, {}
+
+    def send_in_place(self, gradients: Sequence[Flat]) -> None:
+        """Exchanges the next gradients in the background. The first exchange of a training must not."""
+        self.client.send_gradients(gradients)
+
+    def finish_in_place(self, gradients: Sequence[Flat], settings: bytes, note: bytes) -> list[bytes]:
+        """Exchanges the remaining gradients, and returns the notes of the workers with weight."""
+        result = self.client.finish_reduce(gradients, self._header(gradients, self._weight, settings) + note)
+        deferred, self._deferred_metrics = self._deferred_metrics, None
+        if deferred:
+            self.log(deferred)
+        return self._receive(*result)
+
+    def log(self, metrics: dict[str, float]) -> None:
+        if self._deferred_metrics is None:
+            super().log(metrics)
+        else:
+            self._deferred_metrics |= metrics
+
+    def _header(self, gradients: Sequence[Flat], weight: float, settings: bytes) -> bytes:
         first = _hash_unless_zero(gradients) if self._exchanges == 0 else 0
         parameters = 0 if self._fingerprint is None else zlib.crc32(_tree.dumps(self._fingerprint))
-        header = _HEADER.pack(weight > 0, self.has_loaded_weights, zlib.crc32(settings), first, parameters)
+        return _HEADER.pack(weight > 0, self.has_loaded_weights, zlib.crc32(settings), first, parameters)
+
+    def _work(self, examples: int, loss: float | None) -> tuple[int, float, bool] | None:
         is_counted = not (self.is_over or self._checkpoints.is_repeating)
-        work = (examples, math.nan if loss is None else loss, self._begins_step) if is_counted else None
-        result = self.client.reduce(
-            gradients, self._mean, weight, "averaging gradients", header + note, True, work
-        )
+        return (examples, math.nan if loss is None else loss, self._begins_step) if is_counted else None
+
+    def _receive(self, result: tuple[list[bytes | None], int], is_mean_finite: bool) -> list[bytes]:
         messages = self.peers.receive(result)
         self._check_headers({rank: _HEADER.unpack_from(message) for rank, message in messages.items()})
         self._exchanges, self._begins_step, _exit.failure = self._exchanges + 1, False, None
-        self._has_seen_nan |= not is_finite(self._mean)
-        return self._mean, [message[_HEADER.size :] for message in messages.values() if message[0]]
+        self._has_seen_nan |= not is_mean_finite
+        return [message[_HEADER.size :] for message in messages.values() if message[0]]
 
     def _check_headers(self, headers: dict[int, tuple[Any, ...]]) -> None:
         _, has_loaded, settings, first_gradients, parameters = zip(*headers.values(), strict=True)
@@ -146,7 +180,7 @@ class Average(Strategy):
         if signals & CHECKPOINT and not self.progress.is_tracked:
             self._save_checkpoint(None)
         elif signals & EVALUATE and self.peers.is_leader and self.fits_servers():
-            self.client.publish(self.variables.pack(self.replica, self.connection.values))
+            self.client.publish(self.variables.pieces(self.replica))
         self.peers.signals &= ~EVALUATE
         if signals & STOP:
             self._stop()
@@ -198,7 +232,8 @@ class Average(Strategy):
         self.peers.copy_model(self.replica, 0 if found[0][1] else min(complete))
         _random.restore(self.peers.broadcast(_random.capture, "finishing its training"))
         self._checkpoints.save(Place.FINISH)
-        self._record_result()
+        # Only rank 0 saves checkpoints.
+        self._record_result(with_tensors=self.launcher.rank == 0)
 
 
 def _hash_unless_zero(gradients: Sequence[Flat]) -> int:

@@ -128,6 +128,7 @@ class Strategy(abc.ABC):
             if self._stopped_at is not None and not self.has_loaded_weights:
                 self.replica.write(self._stopped_at)
             self._finish()
+            self.connection.detach_history()
             self.is_finished = True
 
     @abc.abstractmethod
@@ -161,7 +162,7 @@ class Strategy(abc.ABC):
             if not is_finite(array):
                 self.connection.diverge(f"{name} is not finite after step {self.progress.steps}")
 
-    def _record_result(self) -> None:
+    def _record_result(self, with_tensors: bool = True) -> None:
         """Remembers the training for restarts, and saves its model if the servers lack part of it."""
         tensors = {n: a for n, a in self.replica.read_all().items() if n not in self.variables.omitted}
         size = sum(array.nbytes for array in tensors.values())
@@ -173,7 +174,7 @@ class Strategy(abc.ABC):
                 "position": tuple(self.progress.position(Place.FINISH)),
                 "progress": self.dump_progress(),
                 "random": _random.capture(),
-                "tensors": _tree.dumps(tensors) if has_room else b"",
+                "tensors": _tree.serialize(tensors) if with_tensors and has_room else b"",
             }
         )
         if self.launcher.rank == 0:

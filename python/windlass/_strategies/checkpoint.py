@@ -5,7 +5,7 @@ import zlib
 from pathlib import Path
 from typing import Any
 
-from .. import _model_file, _random, _tree
+from .. import _heap, _model_file, _random, _tree
 from .._connection import Connection
 from .._errors import note, warn
 from .._files import write_atomically
@@ -22,7 +22,7 @@ _OWN_CHECKPOINT = "the script has loaded its own checkpoint, so no work is skipp
 def load(connection: Connection, starting_digest: str, resume: bool) -> None:
     """Reads the servers' state, and agrees with the other workers on whether the script skips to it."""
     launcher = connection.launcher
-    saved = _tree.loads(connection.client.fetch(connection.values))
+    saved = _tree.loads(connection.client.fetch(None, with_state=True))
     found = Peers(connection).gather((launcher.starts_over, starting_digest), "joining the run")
     digest = found[0][1]
     # The digests are those of the script's weights at its first start, at join and before the first step.
@@ -42,7 +42,12 @@ def load(connection: Connection, starting_digest: str, resume: bool) -> None:
     else:
         connection.restart_point |= {"saved": saved, "digests": saved["digests"]}
         connection.history, connection.resumed_training = saved["history"], saved["position"][0]
+        connection.detach_history()
         connection.is_skipping = True
+        if saved["fits"]:
+            values = connection.variables.empty()
+            connection.client.fetch(values)
+            saved["tensors"] = connection.variables.views(values) | saved["tensors"]
 
 
 class Checkpoints:
@@ -89,11 +94,10 @@ class Checkpoints:
             self._head_for(saved)
 
     def _head_for(self, saved: dict[str, Any]) -> None:
-        launcher, variables = self._connection.launcher, self._connection.variables
+        launcher, tensors = self._connection.launcher, saved["tensors"]
         is_same_size = len(saved["workers"]) == launcher.size
         own = saved["workers"][launcher.rank if is_same_size else 0]
         progress = _tree.loads(saved["progress"]) | own["progress"]
-        tensors = (variables.views(self._connection.values) if saved["fits"] else {}) | saved["tensors"]
         shapes = {name: array.shape for name, array in self._replica.read_all().items()}
         if any(shapes.get(name) != array.shape for name, array in tensors.items()):
             self._connection.start_over(
@@ -104,6 +108,8 @@ class Checkpoints:
 
         def on_arrival() -> None:
             self._replica.write(tensors)
+            # This makes room for the optimizer's state.
+            tensors.clear()
             if saved["shared"] is not None:
                 self._replica.load_shared_state(_tree.loads(saved["shared"]), 0)
             _random.restore(own["random"])
@@ -120,6 +126,8 @@ class Checkpoints:
     def save(self, place: Place | None) -> None:
         """Has the leader publish all workers' state. `place` is None if the script could not resume here."""
         self._strategy.check_finite()
+        # The servers, which may be on this node, are about to need their most memory.
+        _heap.trim()
         progress = self._strategy.dump_progress()
         parts = _tree.loads(progress)
         hashes = {key: zlib.crc32(_tree.dumps(part)) for key, part in parts.items()}
@@ -160,14 +168,20 @@ class Checkpoints:
         if place == Place.FINISH:
             # The run is complete without this file.
             with contextlib.suppress(OSError):
-                write_atomically(connection.launcher.directory / FINAL_STATE_FILE, _tree.dumps(state))
+                write_atomically(
+                    connection.launcher.directory / FINAL_STATE_FILE, *_tree.serialize(state).pieces
+                )
         if fits:
-            variables.pack(self._replica, connection.values)
+            values = variables.pieces(self._replica)
+        else:
+            # The servers' variables belong to an earlier model, and stay as they are.
+            values = [variables.empty()]
+            connection.client.fetch(values[0])
         if place == Place.FINISH and (self.is_repeating or not connection.launcher.keeps_checkpoints):
-            return connection.client.publish(connection.values)
+            return connection.client.publish(values)
         state["tensors"] = variables.remainder(self._replica) if fits else self._replica.read_all()
         try:
-            state["shared"] = _tree.dumps(self._replica.shared_state())
+            state["shared"] = _tree.serialize(self._replica.shared_state())
         except TypeError as error:
             state["position"] = None
             warn(
@@ -175,4 +189,4 @@ class Checkpoints:
                 hint="keep only tensors, numbers and containers in the state_dict() of optimizers and "
                 "schedulers",
             )
-        connection.client.publish(connection.values, _tree.dumps(state))
+        connection.client.publish(values, _tree.serialize(state).pieces)

@@ -17,9 +17,8 @@ from .._progress import Position
 _POSITION = struct.Struct(f"<{len(Position._fields)}q")
 # The same for plan format 3: the number of batches and of optimizer steps.
 _BOOKMARK = struct.Struct("<QQ")
-# A snapshot is due when it takes this fraction of the time since the last one, and at least this often.
+# A snapshot is due when it takes this fraction of the time since the last one.
 _SNAPSHOT_TIME_FRACTION = 0.02
-_SNAPSHOT_SECONDS_MAX = 30.0
 
 
 class LocalState:
@@ -82,10 +81,12 @@ class LocalState:
         began = time.monotonic()
         with contextlib.suppress(OSError):
             write_atomically(
-                self._directory / f"worker-{self._rank}.state", _tree.dumps(state), is_durable=False
+                self._directory / f"worker-{self._rank}.state",
+                *_tree.serialize(state).pieces,
+                is_durable=False,
             )
         now = time.monotonic()
-        self._snapshot_due = now + min((now - began) / _SNAPSHOT_TIME_FRACTION, _SNAPSHOT_SECONDS_MAX)
+        self._snapshot_due = now + (now - began) / _SNAPSHOT_TIME_FRACTION
 
     def load_snapshot(self, may_borrow: bool) -> dict[str, Any]:
         """Returns this worker's snapshot, or else rank 0's if `may_borrow`, or else an empty dict."""

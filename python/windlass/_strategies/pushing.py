@@ -62,6 +62,7 @@ class Pushing(Strategy):
         digest = own.get("digest", starting_digest)
         connection.restart_point = {"files": files, "digest": digest, "skips": skips, "snapshot": snapshot}
         connection.history, connection.resumed_training = snapshot.get("history", [])[:training], training
+        connection.detach_history()
         connection.is_skipping = training > 0
 
     def start(self) -> None:
@@ -79,9 +80,10 @@ class Pushing(Strategy):
             if self.launcher.rank == 0:
                 # A slower worker may not have fetched the previous result yet.
                 self._board.wait_for_all(key)
-                self._assign(_tree.dumps({"tensors": self.variables.remainder(self.replica)}))
+                self._assign(_tree.serialize({"tensors": self.variables.remainder(self.replica)}))
             self.client.begin_training(training)
-        self._load_exact(with_state=True)
+        # A pull is exact unless it is compressed, but it may leave frozen parameters alone.
+        self._load_exact(with_values=self.launcher.is_compressed or bool(self._frozen), with_state=True)
         self._record_step(self.client.pull(self.values))
         self.load_pulled()
         self.connection.is_skipping = False
@@ -90,11 +92,13 @@ class Pushing(Strategy):
         _random.diverge(self.launcher.rank)
         self._joined_digest = _tree.digest(self.replica.read(self.variables.names).values())
 
-    def _load_exact(self, with_state: bool) -> None:
-        exact = self.variables.empty()
-        state = self.client.fetch(exact)
-        self.replica.write(self.variables.views(exact))
-        if with_state and state:
+    def _load_exact(self, with_values: bool, with_state: bool) -> None:
+        """Loads what the servers store. No push may follow before the next pull."""
+        self.client.forget_pull()
+        state = self.client.fetch(self.values if with_values else None, with_state)
+        if with_values:
+            self.replica.write(self.variables.views(self.values))
+        if len(state):
             tensors, kinds = _tree.loads(state)["tensors"], self.replica.kinds()
             self.replica.write(
                 {n: a for n, a in tensors.items() if n in kinds and n not in self.variables.places}
@@ -189,9 +193,9 @@ class Pushing(Strategy):
     def _on_assignment(self) -> None:
         """Makes the replica's current tensors those that the next push starts from."""
 
-    def _assign(self, state: bytes | None = None) -> None:
+    def _assign(self, state: _tree.Serialized | None = None) -> None:
         self.check_finite()
-        self.client.publish(self.variables.pack(self.replica, self.variables.empty()), state)
+        self.client.publish(self.variables.pieces(self.replica), None if state is None else state.pieces)
 
     def load_pulled(self) -> None:
         """Gives the replica the parameters of the last pull."""
@@ -316,7 +320,7 @@ class Pushing(Strategy):
             self._board.announce(key, b"loaded")
         else:
             self._board.wait_while(key, b"loading")
-        self._load_exact(with_state=False)
+        self._load_exact(with_values=True, with_state=False)
         self.check_finite()
         _random.reseed(self.launcher.seed, training)
         self._record_result()

@@ -11,12 +11,10 @@ from torch.optim import Optimizer
 from .._batches import Batch
 from .._strategies import Average
 from . import _registry
-from ._overlap import gradient_of
+from ._early import EarlySending
+from ._exchange import Exchange
 from ._replica import TorchReplica
 from ._training import Closure, Training
-
-# What a worker has for a parameter.
-_NONE, _DENSE, _SPARSE = range(3)
 
 
 class AverageTraining(Training):
@@ -30,6 +28,7 @@ class AverageTraining(Training):
     def __init__(self, strategy: Average, replica: TorchReplica) -> None:
         super().__init__(strategy, replica)
         self._structure = self._current_structure()
+        self._early = EarlySending(strategy.launcher.overlaps)
         # The loaders that the latest batches came from, and whether a gradient has been computed on those.
         self._advanced: set[object] = set()
         self._has_used_batches = False
@@ -68,16 +67,25 @@ class AverageTraining(Training):
         self.strategy.prepare()
         parameters = self.replica.parameters().values()
         before = [(p.grad, None if p.grad is None else p.grad._version) for p in parameters]
-        run_backward()
+        is_local = self.is_accumulating and all(batch.is_even for batch in self._current_batches())
+        if is_local:
+            exchange = None
+            run_backward()
+        else:
+            exchange = self._early.run(
+                run_backward, self._trained(), lambda: self._begin(self._weight(), loss)
+            )
         pairs = zip(parameters, before, strict=True)
-        if all(p.grad is old and (old is None or old._version == version) for p, (old, version) in pairs):
+        if exchange is None and all(
+            p.grad is old and (old is None or old._version == version) for p, (old, version) in pairs
+        ):
             return
         self._loss, self._has_used_batches = loss, True
-        if self.is_accumulating and all(batch.is_even for batch in self._current_batches()):
+        if is_local:
             self.strategy.before_step()
             self._has_local_gradients = True
         else:
-            self._exchange(self._weight())
+            self._finish(exchange or self._begin(self._weight(), loss))
 
     def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
         self.strategy.before_step()
@@ -103,40 +111,26 @@ class AverageTraining(Training):
         self._count_step(optimizer)
         self.strategy.after_step(0)
 
-    @torch.no_grad()
-    def _exchange(self, weight: int) -> None:
+    def _trained(self) -> dict[str, torch.Tensor]:
+        """Returns the parameters from the last to the first, as a backward pass usually reaches them."""
+        return {name: p for name, p in reversed(self.replica.parameters().items()) if p.requires_grad}
+
+    def _begin(self, weight: int, loss: float | None) -> Exchange:
         self.check_structure()
-        parameters = [p for p in self.replica.parameters().values() if p.requires_grad]
-        pieces = [gradient_of(parameter).numpy() for parameter in parameters]
-        own = bytes(_NONE if p.grad is None else _SPARSE if p.grad.is_sparse else _DENSE for p in parameters)
+        return Exchange(self.strategy, list(self._trained().values()), weight, self.take_examples(), loss)
+
+    def _exchange(self, weight: int) -> None:
+        self._finish(self._begin(weight, self._loss))
+
+    def _finish(self, exchange: Exchange) -> None:
         optimizers = [o for o in self.replica.state.optimizers() if o in self._stepped]
         lrs = [
             float(group["lr"]) for o in optimizers for group in o.param_groups if group.get("lr") is not None
         ]
-        mean, notes = self.strategy.average_gradients(
-            pieces, weight, self.take_examples(), self._loss, repr(lrs).encode(), own
-        )
-        parts = torch.split(torch.from_numpy(mean), [len(piece) for piece in pieces])
-        for index, (parameter, part) in enumerate(zip(parameters, parts, strict=True)):
-            _set_gradient(parameter, part, max((note[index] for note in notes), default=_NONE))
-        self.strategy.average_statistics(weight)
+        exchange.finish(repr(lrs).encode())
+        self.strategy.average_statistics(exchange.weight)
         self._averaged = weakref.WeakValueDictionary(
-            {id(p.grad): p.grad for p in parameters if p.grad is not None}
+            {id(p.grad): p.grad for p in exchange.parameters if p.grad is not None}
         )
         self._has_local_gradients = False
         self._stepped.clear()
-
-
-def _set_gradient(parameter: torch.Tensor, flat: torch.Tensor, kind: int) -> None:
-    if kind == _NONE:
-        # Optimizers skip a parameter that no worker has used.
-        parameter.grad = None
-        return
-    mean = torch.view_as_complex(flat.clone().view(-1, 2)) if parameter.is_complex() else flat
-    mean = mean.view(parameter.shape)
-    if kind == _SPARSE:
-        parameter.grad = mean.to(parameter).to_sparse(1)
-    elif parameter.grad is None or not parameter.grad.is_contiguous() and 0 in parameter.grad.stride():
-        parameter.grad = torch.empty_like(parameter).copy_(mean)
-    else:
-        parameter.grad.data.copy_(mean)

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from torch import nn
 
 from .._errors import refused, warn
-from .._replica import Kind, Named, Replica
+from .._replica import HostBytes, Kind, Named, Replica
 from . import _registry
 from ._state import TrainingState
 
@@ -114,6 +114,21 @@ class TorchReplica(Replica):
             # Writing through `data` does not invalidate a graph that the script has retained.
             tensors[name].data.copy_(torch.from_numpy(np.require(array, requirements="W")))
 
+    def host_bytes(self, runs_optimizer: bool) -> HostBytes:
+        trained = [p for p in self.parameters().values() if p.requires_grad]
+        states = [
+            (parameter, _state_tensors(optimizer, group) * parameter.nbytes)
+            for optimizer in (self.state.optimizers() if runs_optimizer else ())
+            for group in optimizer.param_groups
+            for parameter in group["params"]
+            if parameter.requires_grad
+        ]
+        return HostBytes(
+            now=sum(t.nbytes for t in (self.parameters() | self._buffers()).values() if t.is_cpu),
+            added=sum(p.nbytes for p in trained if p.is_cpu) + sum(size for p, size in states if p.is_cpu),
+            saved=sum(size for _, size in states),
+        )
+
     def take_sample(self) -> None:
         sampled = [parameter for parameter, _ in self._sample]
         if not sampled:
@@ -164,6 +179,15 @@ def to_numpy(tensor: torch.Tensor) -> NDArray[Any]:
     tensor = tensor.detach().cpu().resolve_conj()
     needs_widening = tensor.is_floating_point() and tensor.dtype not in _NUMPY_FLOATS
     return (tensor.float() if needs_widening else tensor).numpy()
+
+
+def _state_tensors(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> int:
+    """Returns how many tensors of a parameter's size an optimizer is known to store."""
+    if isinstance(optimizer, (torch.optim.Adam, torch.optim.AdamW)):
+        return 2
+    if isinstance(optimizer, (torch.optim.Adagrad, torch.optim.RMSprop)):
+        return 1
+    return int(isinstance(optimizer, torch.optim.SGD) and group["momentum"] != 0)
 
 
 def _first_elements(parameter: torch.Tensor) -> torch.Tensor:

@@ -21,9 +21,11 @@ use windlass_process_tests::relay::{Faults, Relay};
 use windlass_process_tests::{Running, reserve_address, start};
 use windlass_ps::{Progress, begin_with};
 use windlass_tests::cluster::constant;
+use windlass_tests::pieces::lend;
 use windlass_transport::{Role, RunAuthority};
 use windlass_worker::client::{
-    BlockingClient, ClientError, Departure, JoinOptions, Next, Patience, Reduce, Tensors,
+    BlockingClient, ClientError, Departure, InPlace, InPlaceReduce, JoinOptions, Next, Patience, Reduce,
+    Tensors,
 };
 use windlass_worker::observer::{Observer, Seen, StatusStream};
 
@@ -65,7 +67,7 @@ fn plan(servers: u32, shards_per_server: u32, workers: u32) -> Plan {
         codecs: Default::default(),
         optimizer: "sgd".parse().unwrap(),
         schedule: constant(1.0),
-        checkpoints: Checkpoints { every: Every::Steps(2), keep: 2 },
+        checkpoints: Checkpoints { every: Every::Steps(2), adaptive: false, keep: 2 },
         data: Data {
             path: String::new(),
             label_column: String::new(),
@@ -178,7 +180,7 @@ fn step(client: &mut BlockingClient) -> Result<u8, ClientError> {
 
 fn fetch(client: &mut BlockingClient) -> (f32, Vec<u8>) {
     let mut values = [0.0; PARAMETERS];
-    let state = client.fetch(&mut values).unwrap();
+    let state = client.fetch(Some(&mut values), true).unwrap();
     assert!(values.iter().all(|&value| value == values[0]), "the shards have the same publication");
     (values[0], state)
 }
@@ -255,11 +257,11 @@ fn a_lost_worker_rolls_the_run_back_to_a_publication_that_other_shards_can_resum
         assert_eq!(fetch(&mut client), (1.0, b"initial".to_vec()));
         assert_eq!([(); 2].map(|()| step(&mut client).unwrap()), [0, 2]);
         if rank == 0 {
-            client.publish(&[2.0; PARAMETERS], Some(&bytes(0, 3_000_001))).unwrap();
+            client.publish(&[&[2.0; PARAMETERS]], Some(&[&bytes(0, 3_000_001)])).unwrap();
         }
         assert_eq!(step(&mut client).unwrap(), 0);
         if rank == 1 {
-            client.publish(&[3.0; PARAMETERS], None).unwrap();
+            client.publish(&[&[3.0; PARAMETERS]], None).unwrap();
             return client.close();
         }
         assert!(matches!(step(&mut client), Err(ClientError::RolledBack)));
@@ -319,6 +321,32 @@ fn a_call_continues_over_a_new_connection() {
 }
 
 #[test]
+fn an_in_place_reduce_survives_a_slow_backward_pass_and_a_new_connection() {
+    let (mut run, lengths) = (Run::start(plan(2, 1, 2)), vec![300_000, 0, 5, 500_000]);
+    run.workers(|mut client, rank| {
+        let [a, b] = [0, 1].map(|rank| elements(rank, lengths.iter().sum()));
+        let mut rest = &[&a, &b][rank as usize][..];
+        let tensors = Vec::from_iter(lengths.iter().map(|&len| rest.split_off(..len).unwrap()));
+        let (mut first, returned) = lend(&tensors);
+        let later = first.split_off(1);
+        let input = InPlace { lengths: lengths.clone(), weight: f64::from(rank + 1), work: None };
+        let mut reduce = InPlaceReduce::new(input, "averaging gradients");
+        reduce.send(&mut client, first).unwrap();
+        // The first tensor is overwritten before the connection is lost, and must not be sent again.
+        thread::sleep(Duration::from_secs(1));
+        if rank == 0 {
+            run.relay.as_ref().unwrap().cut(Duration::from_secs(12));
+        }
+        let gathered = reduce.finish(&mut client, later, &[rank as u8]).unwrap();
+        assert_eq!(gathered.contributions, [0, 1].map(|rank| (WorkerId(rank), vec![rank as u8])));
+        assert!(a.iter().zip(&b).map(|(a, b)| (a + 2.0 * b) / 3.0).eq(returned.concat()));
+        finish(client);
+    });
+    run.summary();
+    assert!(!run.read("events.jsonl").contains("rolled back"));
+}
+
+#[test]
 fn a_standby_has_the_publication_when_its_primary_dies() {
     let mut plan = plan(2, 1, 1);
     (plan.training.share, plan.cluster.replicas, plan.checkpoints.every) =
@@ -329,7 +357,7 @@ fn a_standby_has_the_publication_when_its_primary_dies() {
         let is_replicated =
             |status: &Status| status.placement.iter().filter(|shard| shard.is_full).count() == 2;
         run.observe(is_replicated, async |_| {});
-        client.publish(&[5.0; PARAMETERS], Some(&bytes(0, 1001))).unwrap();
+        client.publish(&[&[5.0; PARAMETERS]], Some(&[&bytes(0, 1001)])).unwrap();
         run.servers[1].lock().unwrap().kill();
         assert_eq!(fetch(&mut client), (5.0, bytes(0, 1001)));
         let mut values = [0.0; PARAMETERS];

@@ -112,6 +112,10 @@ impl Played {
                 let is_loading = command.has("loading");
                 Event::WorkerJoined { worker, session: self.open_session(&who), process, is_loading }
             }
+            "starting" => {
+                let (session, worker) = (self.open_session(&first()?), command::worker(&command.words[1])?);
+                Event::WorkerStarting { session, worker }
+            }
             "loaded" => Event::WorkerLoaded { session: self.session(&first()?)? },
             "observer" => Event::ObserverJoined { session: self.open_session(&first()?) },
             "leave" => {
@@ -317,6 +321,7 @@ impl Played {
             | Order::Assign { .. }
             | Order::WantCheckpoint
             | Order::WantStop
+            | Order::DropRestartPoint
             | Order::Start
             | Order::Open { .. }
             | Order::Close { .. }

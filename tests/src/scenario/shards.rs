@@ -99,7 +99,11 @@ pub(super) fn plan(command: &Command, servers: u32, shards_per_server: u32) -> R
         codecs: Codecs { push: command.or("push_codec", Codecs::default().push)?, ..Codecs::default() },
         optimizer: command.optimizer()?,
         schedule: constant(command.or("rate", 0.5)?),
-        checkpoints: Checkpoints { every: command.or("checkpoints", Every::Never)?, keep: 2 },
+        checkpoints: Checkpoints {
+            every: command.or("checkpoints", Every::Never)?,
+            adaptive: command.has("adaptive"),
+            keep: 2,
+        },
         data: Data {
             path: String::new(),
             label_column: String::new(),

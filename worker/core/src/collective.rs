@@ -5,21 +5,22 @@
 
 mod compressor;
 mod cutting;
+mod elements;
 mod tensor;
 
+use std::borrow::Cow;
 use std::ops::Range;
 
-use windlass_common::blob::bytes_of_floats;
-use windlass_common::codec::Codec;
 use windlass_common::ids::{ShardId, Step, WorkerId};
 use windlass_common::plan::Codecs;
 use windlass_common::wire::{
-    Call, CallId, CallWork, Chunk, ChunkResult, Group, Opaque, Operation, STATE_BYTES_MAX, Segment, Signals,
+    Call, CallId, CallWork, Chunk, ChunkResult, Group, Opaque, Operation, STATE_BYTES_MAX, Signals,
 };
 
 pub use compressor::Compressor;
 pub use cutting::Chunking;
-use cutting::Span;
+pub use elements::Piece;
+use elements::{Buffers, Elements};
 pub use tensor::Tensors;
 
 /// What a call needs to know besides its data.
@@ -58,6 +59,17 @@ pub struct Reduce<'a> {
     pub work: Option<CallWork>,
 }
 
+/// One member's input to an in-place reduce of gradients, as far as it is known before they are computed.
+#[derive(Clone, Debug)]
+pub struct InPlace {
+    /// The lengths of the tensors, in the order in which they are supplied.
+    pub lengths: Vec<usize>,
+    /// As [`Reduce::weight`].
+    pub weight: f64,
+    /// As [`Reduce::work`].
+    pub work: Option<CallWork>,
+}
+
 /// What a call returns, besides the mean.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Gathered {
@@ -68,20 +80,8 @@ pub struct Gathered {
     pub signals: Signals,
     /// The steps that an averaging run has counted.
     pub steps: Option<Step>,
-}
-
-/// The elements of a reduce.
-#[derive(Debug)]
-struct Elements<'a> {
-    input: Reduce<'a>,
-    out: &'a mut [f32],
-    /// `None` if the call is exact.
-    compressor: Option<&'a mut Compressor>,
-    /// The spans of each chunk.
-    chunks: Vec<Vec<Span>>,
-    /// Whether this member's elements are finite, and whether those of all members are.
-    is_finite: bool,
-    are_all_finite: bool,
+    /// False if an element of the mean is NaN or infinite.
+    pub is_finite: bool,
 }
 
 /// A call in progress.
@@ -95,8 +95,10 @@ pub struct Collective<'a> {
     elements: Option<Elements<'a>>,
     tensors: Option<Tensors<'a>>,
     /// The note of a reduce, or the bytes of a gather.
-    opaque: &'a [u8],
-    /// The opaque bytes in chunk 0, and in each later one.
+    opaque: Cow<'a, [u8]>,
+    /// False while an in-place reduce waits for its note, which follows its pieces.
+    has_note: bool,
+    /// The bytes of a gather in chunk 0, and in each later one.
     opaque_sizes: (usize, usize),
     /// Whether each chunk has its result. A gather learns from chunk 0 how many there are.
     answered: Vec<bool>,
@@ -118,19 +120,36 @@ impl<'a> Collective<'a> {
     ) -> Self {
         let lengths = Vec::from_iter(input.pieces.iter().map(|piece| piece.len()));
         assert_eq!(lengths.iter().sum::<usize>(), out.len(), "the mean is as long as the pieces");
-        let is_coded = input.is_gradient && context.codecs != Codecs::default();
-        let mut compressor = is_coded.then_some(compressor);
-        let is_finite =
-            compressor.as_mut().is_none_or(|own| input.weight == 0.0 || own.prepare(input.pieces));
-        let tensors = is_coded.then(|| cutting::hash(&lengths));
-        let operation = Operation::Mean { elements: out.len() as u64, tensors };
-        let chunks = context.chunking.cut(&lengths, is_coded);
-        let count = chunks.len();
-        let elements = Elements { input, out, compressor, chunks, is_finite, are_all_finite: true };
-        Self {
-            elements: Some(elements),
-            ..Self::new(context, operation, input.note, input.note.len(), count)
-        }
+        let (buffers, of_member) =
+            (Buffers::Separate { pieces: input.pieces, out }, (input.weight, input.work));
+        let call =
+            Self::of_elements(context, buffers, lengths, of_member, input.is_gradient.then_some(compressor));
+        Self { opaque: input.note.into(), has_note: true, ..call }
+    }
+
+    /// A call that overwrites gradients with the members' weighted mean. It matches a [`reduce`](Self::reduce) of the
+    /// same gradients, but they are [supplied](Self::supply) later, and then [the note](Self::supply_note). It cannot
+    /// be [restarted](Self::restart).
+    pub fn reduce_in_place(context: Context, input: InPlace, compressor: &'a mut Compressor) -> Self {
+        let InPlace { lengths, weight, work } = input;
+        Self::of_elements(context, Buffers::InPlace(Vec::new()), lengths, (weight, work), Some(compressor))
+    }
+
+    /// A reduce that has no note yet. Only gradients have a compressor.
+    fn of_elements(
+        context: Context,
+        buffers: Buffers<'a>,
+        lengths: Vec<usize>,
+        of_member: (f64, Option<CallWork>),
+        compressor: Option<&'a mut Compressor>,
+    ) -> Self {
+        let compressor = compressor.filter(|_| context.codecs != Codecs::default());
+        let tensors = compressor.is_some().then(|| cutting::hash(&lengths));
+        let operation = Operation::Mean { elements: lengths.iter().sum::<usize>() as u64, tensors };
+        let chunks = context.chunking.cut(&lengths, compressor.is_some());
+        let call = Self::new(context, operation, &[], 0, chunks.len());
+        let elements = Elements::new(buffers, (lengths, chunks), of_member, compressor);
+        Self { elements: Some(elements), has_note: false, ..call }
     }
 
     /// A call that sends every member's bytes to the receivers; `None` is all members.
@@ -155,7 +174,8 @@ impl<'a> Collective<'a> {
             timeout_us,
             elements: None,
             tensors: None,
-            opaque,
+            opaque: opaque.into(),
+            has_note: true,
             opaque_sizes: (first, 0),
             answered: vec![false; chunks],
             cursors: vec![(0, 0); shards as usize],
@@ -168,6 +188,31 @@ impl<'a> Collective<'a> {
     /// The position of the call among those of its group.
     pub fn id(&self) -> CallId {
         self.call.id
+    }
+
+    /// Takes the next tensor of an in-place reduce.
+    ///
+    /// # Errors
+    /// If the call expects no tensor of this length.
+    pub fn supply(&mut self, piece: Piece) -> Result<(), String> {
+        self.elements.as_mut().ok_or("the call is no reduce")?.supply(piece)
+    }
+
+    /// Takes the note of an in-place reduce, which completes its input.
+    ///
+    /// # Errors
+    /// If a tensor is missing.
+    pub fn supply_note(&mut self, note: Vec<u8>) -> Result<(), String> {
+        if !self.elements.as_ref().is_some_and(Elements::is_complete) {
+            return Err("a tensor of the call is missing".into());
+        }
+        (self.opaque, self.has_note) = (note.into(), true);
+        Ok(())
+    }
+
+    /// Whether the call has all of its input.
+    pub fn is_supplied(&self) -> bool {
+        self.has_note
     }
 
     /// Forgets all results, because the shards have.
@@ -196,44 +241,61 @@ impl<'a> Collective<'a> {
         self.cursors[shard.index()].0 < end
     }
 
+    /// Whether this shard has been sent a chunk that has no result.
+    pub fn has_in_flight(&self, shard: ShardId) -> bool {
+        let (unanswered, next) = self.cursors[shard.index()];
+        unanswered < next
+    }
+
     /// Whether every chunk has its result.
     pub fn is_done(&self) -> bool {
         self.cursors.iter().all(|&(unanswered, _)| unanswered >= self.chunks())
     }
 
-    /// The next chunk before `end` for this shard and its payload, if the window has room for it.
+    /// The next chunk before `end` for this shard and its payload, if it is supplied and fits the window.
     pub fn next_chunk(&mut self, shard: ShardId, end: u32) -> Option<(Chunk, Vec<u8>)> {
         let (shards, end) = (self.cursors.len() as u32, end.min(self.chunks()));
         let (answered_below, next) = self.cursors[shard.index()];
         let window_end = answered_below.saturating_add(shards * self.chunking.window);
         let mut candidates = (next.max(answered_below)..end.min(window_end)).step_by(shards as usize);
-        let index = candidates.find(|&index| !self.answered[index as usize])?;
+        let index = candidates.find(|&index| !self.answered[index as usize]).filter(|&i| self.can_send(i))?;
         self.cursors[shard.index()].1 = index + shards;
-        let mut payload = Vec::new();
-        let segments = self.elements.as_mut().map(|own| own.encode(index, &mut payload)).unwrap_or_default();
-        let opaque = match &self.tensors {
-            Some(tensors) => tensors.input(index, self.chunking),
-            None => &self.opaque[self.opaque_range(index, self.opaque.len())],
+        let opaque = match (&self.tensors, &self.elements) {
+            (Some(tensors), _) => tensors.input(index, self.chunking),
+            (None, Some(_)) if self.is_last(index) => &self.opaque,
+            (None, Some(_)) => &[],
+            (None, None) => &self.opaque[self.opaque_range(index, self.opaque.len())],
         };
+        let mut payload = Vec::new();
+        let segments = self.elements.as_mut().map(|own| own.encode(index, &mut payload, opaque.len()));
         payload.extend_from_slice(opaque);
-        let input = self.elements.as_ref().map(|elements| elements.input);
+        let elements = self.elements.as_ref();
         let chunk = Chunk {
             call: self.call.clone(),
             index,
             answered_below,
             window: self.chunking.window,
-            weight: input.map_or(0.0, |input| input.weight),
-            is_finite: self.elements.as_ref().is_none_or(|elements| elements.is_finite),
-            segments,
+            weight: elements.map_or(0.0, |own| own.weight),
+            is_finite: elements.is_none_or(|own| own.is_finite),
+            segments: segments.unwrap_or_default(),
             opaque: Opaque { bytes: opaque.len() as u32, total: self.opaque.len() as u64 },
-            work: input.and_then(|input| input.work).filter(|_| index == 0),
+            work: elements.and_then(|own| own.work).filter(|_| index == 0),
             step: self.step,
             timeout_us: self.timeout_us,
         };
         Some((chunk, payload))
     }
 
-    /// The part of `total` opaque bytes that a chunk carries.
+    fn is_last(&self, index: u32) -> bool {
+        index + 1 == self.chunks()
+    }
+
+    /// Whether everything that a chunk carries has been supplied. The last one of a reduce carries the note.
+    fn can_send(&self, index: u32) -> bool {
+        self.has_note || !self.is_last(index) && self.elements.as_ref().is_some_and(|own| own.has(index))
+    }
+
+    /// The part of a gather's `total` bytes that a chunk carries.
     fn opaque_range(&self, index: u32, total: usize) -> Range<usize> {
         let (first, later) = self.opaque_sizes;
         let end = |index: usize| total.min(first + index * later);
@@ -253,15 +315,20 @@ impl<'a> Collective<'a> {
             return Err(format!("the result of chunk {index} has the wrong length"));
         }
         let (mean, opaque) = payload.split_at(result.mean_bytes as usize);
-        if let Some(elements) = &mut self.elements {
-            elements.decode(index, result.is_finite.then_some(mean), self.codecs.pull)?;
+        if index == 0 {
+            (self.gathered.signals, self.gathered.steps) = (result.signals, result.steps);
         }
         if let Some(tensors) = &mut self.tensors {
             tensors.accept(result, payload, self.chunking)?;
-        } else if index == 0 {
-            self.accept_first(result)?;
-            self.append_opaque(result, opaque)?;
-        } else if self.elements.is_none() {
+        } else if let Some(elements) = &mut self.elements {
+            elements.decode(index, result.is_finite.then_some(mean), self.codecs.pull)?;
+            if self.is_last(index) {
+                self.accept_notes(result, opaque);
+            }
+        } else {
+            if index == 0 {
+                self.accept_first(result)?;
+            }
             self.append_opaque(result, opaque)?;
         }
         self.answered[index as usize] = true;
@@ -273,7 +340,15 @@ impl<'a> Collective<'a> {
         Ok(())
     }
 
-    /// Learns from chunk 0 which members take part, and how long a gather is.
+    /// `bytes` has the length that the result announces.
+    fn accept_notes(&mut self, result: &ChunkResult, mut bytes: &[u8]) {
+        let note = |&(worker, opaque): &(WorkerId, Opaque)| {
+            (worker, bytes.split_off(..opaque.bytes as usize).unwrap_or_default().to_vec())
+        };
+        self.gathered.contributions = result.opaque.iter().map(note).collect();
+    }
+
+    /// Learns from chunk 0 which members take part in a gather, and how long it is.
     fn accept_first(&mut self, result: &ChunkResult) -> Result<(), String> {
         let totals = || result.opaque.iter().map(|(_, opaque)| opaque.total as usize);
         if totals().any(|total| total as u64 > STATE_BYTES_MAX) {
@@ -283,15 +358,12 @@ impl<'a> Collective<'a> {
         let room = |&(worker, own): &(WorkerId, Opaque)| {
             (worker, vec![0; if own.bytes == 0 { 0 } else { own.total as usize }])
         };
-        let contributions = result.opaque.iter().map(room).collect();
-        self.gathered = Gathered { contributions, signals: result.signals, steps: result.steps };
-        if self.elements.is_none() {
-            let first = self.opaque_sizes.0;
-            let later = self.chunking.later_bytes(totals().filter(|&total| total > first).count());
-            let rest = totals().max().unwrap_or(0).saturating_sub(first);
-            self.opaque_sizes.1 = later;
-            self.answered.resize(1 + rest.div_ceil(later), false);
-        }
+        self.gathered.contributions = result.opaque.iter().map(room).collect();
+        let first = self.opaque_sizes.0;
+        let later = self.chunking.later_bytes(totals().filter(|&total| total > first).count());
+        let rest = totals().max().unwrap_or(0).saturating_sub(first);
+        self.opaque_sizes.1 = later;
+        self.answered.resize(1 + rest.div_ceil(later), false);
         Ok(())
     }
 
@@ -302,8 +374,7 @@ impl<'a> Collective<'a> {
         }
         for (place, (_, opaque)) in result.opaque.iter().enumerate() {
             let total = self.gathered.contributions[place].1.len();
-            let range =
-                if self.elements.is_some() { 0..total } else { self.opaque_range(result.index, total) };
+            let range = self.opaque_range(result.index, total);
             if range.len() != opaque.bytes as usize {
                 return Err(wrong());
             }
@@ -316,53 +387,6 @@ impl<'a> Collective<'a> {
 
     /// Ends a call that [is done](Self::is_done). Only now does the residual change.
     pub fn finish(self) -> Gathered {
-        if let Some(Elements { compressor: Some(compressor), input, are_all_finite, .. }) = self.elements {
-            compressor.finish(are_all_finite && input.weight > 0.0);
-        }
-        self.gathered
-    }
-}
-
-impl Elements<'_> {
-    /// Appends the encoding of a chunk, and returns its segments.
-    fn encode(&mut self, index: u32, payload: &mut Vec<u8>) -> Vec<Segment> {
-        let (spans, pieces) = (&self.chunks[index as usize], self.input.pieces);
-        let has_elements = self.input.weight > 0.0 && self.is_finite;
-        let Some(compressor) = &mut self.compressor else {
-            // Members may split the same elements into different pieces, so an exact chunk is one segment.
-            let elements: usize = spans.iter().map(|span| span.range.len()).sum();
-            if has_elements {
-                payload.reserve(4 * elements + self.input.note.len());
-                let floats = spans.iter().map(|span| &pieces[span.piece][span.range.clone()]);
-                floats.for_each(|floats| payload.extend_from_slice(bytes_of_floats(floats)));
-            }
-            let segment = Segment { elements: elements as u32, bytes: payload.len() as u32 };
-            return Vec::from_iter((elements > 0).then_some(segment));
-        };
-        let segment = |span: &Span| {
-            let before = payload.len();
-            if has_elements {
-                compressor.encode(span, pieces[span.piece], payload);
-            }
-            Segment { elements: span.range.len() as u32, bytes: (payload.len() - before) as u32 }
-        };
-        spans.iter().map(segment).collect()
-    }
-
-    /// Writes the mean of a chunk, or NaN if there is none because a contribution was not finite.
-    fn decode(&mut self, index: u32, mut mean: Option<&[u8]>, codec: Codec) -> Result<(), String> {
-        self.are_all_finite &= mean.is_some();
-        for span in &self.chunks[index as usize] {
-            let out = &mut self.out[span.flat()];
-            let Some(bytes) = mean else {
-                out.fill(f32::NAN);
-                continue;
-            };
-            let split = bytes.split_at_checked(codec.bytes_max(out.len() as u64) as usize);
-            let (own, rest) = split.ok_or_else(|| format!("the mean of chunk {index} is too short"))?;
-            codec.decode(own, out).map_err(|error| error.to_string())?;
-            mean = Some(rest);
-        }
-        Ok(())
+        Gathered { is_finite: self.elements.is_none_or(Elements::finish), ..self.gathered }
     }
 }

@@ -195,6 +195,11 @@ impl Worker {
         self.is_ready = false;
     }
 
+    /// Notes that the buffers no longer hold what was pulled.
+    pub fn forget_values(&mut self) {
+        self.links.iter_mut().for_each(|link| link.have = [None; 2]);
+    }
+
     /// Starts a further training. The next pull learns its first step from the shards.
     pub fn begin_training(&mut self) {
         (self.is_ready, self.finished, self.next.step) = (false, false, Step(0));

@@ -5,6 +5,7 @@
 //! nobody looks after the network at first; when that takes longer than a few milliseconds, or an exchange
 //! goes on behind the computation, a companion does.
 
+mod in_place;
 mod script;
 
 use std::fmt;
@@ -15,10 +16,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytemuck::cast_slice;
+use bytes::Bytes;
 use tokio::sync::mpsc::{self, UnboundedSender};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
+use windlass_common::codec::Codec;
 use windlass_common::codec::factors::Product;
 use windlass_common::exit::FailureKind;
 use windlass_common::ids::{ClientId, WorkerId};
@@ -26,6 +30,7 @@ use windlass_common::kernels::floats::Floats;
 use windlass_common::plan::{Every, Membership, Plan};
 use windlass_common::wire::WorkerReport;
 
+pub use in_place::InPlaceReduce;
 pub use script::BlockingGroup;
 
 use super::error::ClientError;
@@ -322,10 +327,40 @@ impl BlockingClient {
         (work, rate): (Work, Option<f32>),
         values: &mut [f32],
     ) -> Result<Next, ClientError> {
+        self.until_counted(|client| client.gradient_of(gradient).map(Pushed::Gradient), (work, rate), values)
+    }
+
+    /// As [`push_pull_surely`](Self::push_pull_surely), for pieces that are the bytes of floats. If pushes are f32,
+    /// they are sent without a copy.
+    ///
+    /// # Errors
+    /// As [`Client::push_pull`].
+    ///
+    /// # Panics
+    /// If a piece is not aligned as floats are.
+    pub fn push_pull_shared(
+        &mut self,
+        gradient: &[Bytes],
+        work: (Work, Option<f32>),
+        values: &mut [f32],
+    ) -> Result<Next, ClientError> {
+        if self.plan.codecs.push == Codec::F32 {
+            return self.until_counted(|_| Ok(Pushed::Shared(gradient.to_vec())), work, values);
+        }
+        let floats = gradient.iter().filter(|piece| !piece.is_empty()).map(|piece| cast_slice(piece));
+        self.push_pull_surely(&Vec::from_iter(floats), work, values)
+    }
+
+    fn until_counted(
+        &mut self,
+        gradient: impl Fn(&mut Self) -> Result<Pushed, ClientError>,
+        (work, rate): (Work, Option<f32>),
+        values: &mut [f32],
+    ) -> Result<Next, ClientError> {
         self.client()?.set_rate(rate);
         loop {
-            let (copy, step) = (self.gradient_of(gradient)?, self.client()?.step());
-            match self.push_pull(copy, work, values)? {
+            let (pushed, step) = (gradient(self)?, self.client()?.step());
+            match self.push_pull_to(pushed, work, values)? {
                 Next::Step(next) if next == step => {}
                 next => return Ok(next),
             }
@@ -341,6 +376,15 @@ impl BlockingClient {
         let next = self.driver.drive(inner.interrupted.or(inner.client.result(values)));
         self.take_stock();
         next
+    }
+
+    /// As [`Client::wait_for_all`].
+    ///
+    /// # Errors
+    /// As [`Client::result`].
+    pub fn wait_for_all(&mut self) -> Result<(), ClientError> {
+        let inner = here(&mut self.place, &self.driver)?;
+        self.driver.drive(inner.interrupted.or(inner.client.wait_for_all()))
     }
 
     /// As [`Client::drop_out`].

@@ -119,7 +119,8 @@ impl Client {
             // Joining again has settled it.
             return Ok(None);
         }
-        self.links.iter_mut().for_each(|link| link.rate = self.rate);
+        let wants_values = !matches!(sink, Destination::Nowhere);
+        self.links.iter_mut().for_each(|link| (link.rate, link.wants_values) = (self.rate, wants_values));
         let landings = sink.landings(&self.cuts, &self.pool, self.links.len());
         let envelope = self.session.envelope;
         let core = Mutex::new((&mut self.core, &mut *effects, &mut self.times.hold));

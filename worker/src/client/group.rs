@@ -1,18 +1,20 @@
 //! Carries the collective calls of one group of workers to the shards and back.
 
+use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::{try_join, try_join_all};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::sync::mpsc::UnboundedReceiver;
 use windlass_common::ids::{ShardId, Step, WorkerId};
 use windlass_common::plan::Plan;
 use windlass_common::wire::{
     self, Body, CHUNK_BYTES_MAX, CallId, NOTE_BYTES_MAX, TAG_BYTES_MAX, WEIGHT_RANGE,
 };
 use windlass_worker_core::collective::{
-    Chunking, Collective, Compressor, Context, Gathered, Reduce, Tensors,
+    Chunking, Collective, Compressor, Context, Gathered, Piece, Reduce, Tensors,
 };
 
 use super::control_stream::brief;
@@ -28,6 +30,39 @@ use super::timing::HeldTime;
 #[derive(Debug)]
 pub struct Group {
     pub(super) calls: Calls,
+}
+
+/// The input of an in-place reduce: its tensors in order, and then its note.
+pub(super) enum Supply {
+    Piece(Piece),
+    Note(Vec<u8>),
+}
+
+impl Supply {
+    pub(super) fn give_to(self, call: &mut Collective<'_>) -> Result<(), ClientError> {
+        let given = match self {
+            Self::Piece(piece) => call.supply(piece),
+            Self::Note(note) => {
+                ClientError::check_length("the note", note.len(), NOTE_BYTES_MAX)?;
+                call.supply_note(note)
+            }
+        };
+        given.map_err(ClientError::invalid)
+    }
+}
+
+impl fmt::Debug for Supply {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if let Self::Piece(_) = self { "Piece" } else { "Note" })
+    }
+}
+
+/// The input that a call has yet to be given.
+#[derive(Debug)]
+pub(super) struct Feed {
+    pub(super) supplies: UnboundedReceiver<Supply>,
+    /// When the latest part arrived. After the last one, the caller only waits.
+    pub(super) fed_at: Instant,
 }
 
 /// The calls of a group.
@@ -107,7 +142,7 @@ impl Group {
     }
 
     async fn run(&mut self, mut call: Collective<'_>) -> Result<Gathered, ClientError> {
-        self.calls.run(&mut call).await.map_err(|error| self.calls.watch.explain(error))?;
+        self.calls.run(&mut call, None).await.map_err(|error| self.calls.watch.explain(error))?;
         // A connection has a limited number of streams, and a worker may have any number of groups.
         std::mem::take(&mut self.calls.streams).into_iter().flatten().for_each(CallStream::finish);
         Ok(call.finish())
@@ -133,13 +168,17 @@ impl Calls {
                 "the pieces have {elements} elements, but the output has {out}"
             )));
         }
-        if input.weight != 0.0 && !WEIGHT_RANGE.contains(&input.weight) {
-            let weight = input.weight;
+        ClientError::check_length("the note", input.note.len(), NOTE_BYTES_MAX)?;
+        self.begin_weighted(input.weight, tag)
+    }
+
+    /// Checks the weight of a reduce, and gives it the next sequence number.
+    pub(super) fn begin_weighted(&mut self, weight: f64, tag: &str) -> Result<Context, ClientError> {
+        if weight != 0.0 && !WEIGHT_RANGE.contains(&weight) {
             return Err(ClientError::invalid(format!(
                 "the weight is {weight}, but it must be 0 or from 1e-30 to 1e30"
             )));
         }
-        ClientError::check_length("the note", input.note.len(), NOTE_BYTES_MAX)?;
         self.begin(tag)
     }
 
@@ -190,18 +229,23 @@ impl Calls {
     }
 
     /// Exchanges all chunks of a call. Returns how long the first one waited for the other members.
-    pub(super) async fn run(&mut self, call: &mut Collective<'_>) -> Result<HeldTime, ClientError> {
+    pub(super) async fn run(
+        &mut self,
+        call: &mut Collective<'_>,
+        mut feed: Option<&mut Feed>,
+    ) -> Result<HeldTime, ClientError> {
         let (route, mut streams) = (&*self.route, std::mem::take(&mut self.streams));
         streams.resize_with(route.shards() as usize, || None);
-        let held = Mutex::new(HeldTime::default());
+        let (held, supplied) = (Mutex::new(HeldTime::default()), Notify::new());
         // A long gather takes two turns, since only the result of its first chunk says how many follow.
         while !call.is_done() {
             let (end, call) = (call.chunks(), Mutex::new(&mut *call));
-            let exchange = Exchange { route, call: &call, end, held: &held };
+            let exchange = Exchange { route, call: &call, end, held: &held, supplied: &supplied };
             let awaited = (0..).map(ShardId).zip(&mut streams).filter(|(shard, _)| exchange.awaits(*shard));
             let exchanges =
                 Vec::from_iter(awaited.map(|(shard, stream)| exchange.with_retries(shard, stream)));
-            route.unless_ended(try_join_all(exchanges)).await?;
+            let feeding = exchange.feed(feed.as_deref_mut());
+            route.unless_ended(try_join(feeding, try_join_all(exchanges))).await?;
         }
         self.streams = streams;
         Ok(held.into_inner())
@@ -214,11 +258,25 @@ struct Exchange<'a, 'b, 'c> {
     call: &'a Mutex<&'b mut Collective<'c>>,
     end: u32,
     held: &'a Mutex<HeldTime>,
+    /// Wakes the streams when the call has been given more of its input.
+    supplied: &'a Notify,
 }
 
 impl Exchange<'_, '_, '_> {
     fn awaits(&self, shard: ShardId) -> bool {
         self.call.lock().awaits(shard, self.end)
+    }
+
+    /// Gives the call the rest of its input as that arrives. Cancel safe.
+    async fn feed(&self, feed: Option<&mut Feed>) -> Result<(), ClientError> {
+        let Some(Feed { supplies, fed_at }) = feed else { return Ok(()) };
+        while !self.call.lock().is_supplied() {
+            let supply = supplies.recv().await.ok_or(ClientError::Interrupted)?;
+            *fed_at = Instant::now();
+            supply.give_to(&mut self.call.lock())?;
+            self.supplied.notify_waiters();
+        }
+        Ok(())
     }
 
     async fn with_retries(&self, shard: ShardId, kept: &mut Option<CallStream>) -> Result<(), ClientError> {
@@ -241,10 +299,15 @@ impl Exchange<'_, '_, '_> {
 
     /// Sends chunks while their results arrive, so that both directions of the link are busy.
     async fn on_stream(&self, shard: ShardId, stream: &mut CallStream) -> Result<(), ClientError> {
-        let (CallStream { requests, replies }, answered) = (stream, Notify::new());
+        let (CallStream { requests, replies }, sent, answered) = (stream, Notify::new(), Notify::new());
         let receiving = async {
             let mut payload = Vec::new();
             while self.awaits(shard) {
+                // A shard that owes no answer is silent, however long the next gradient takes to compute.
+                if !self.call.lock().has_in_flight(shard) {
+                    sent.notified().await;
+                    continue;
+                }
                 let result = match replies.next().await? {
                     Body::ChunkResult(result) => result,
                     Body::CallFailed { reason, .. } => return Err(ClientError::Rejected(reason)),
@@ -272,9 +335,13 @@ impl Exchange<'_, '_, '_> {
                 let next = self.call.lock().next_chunk(shard, self.end);
                 match next {
                     Some((chunk, payload)) => {
+                        sent.notify_one();
                         requests.send(Body::Chunk(Box::new(chunk)), Some(payload.into())).await?
                     }
-                    None => answered.notified().await,
+                    None => tokio::select! {
+                        () = answered.notified() => {}
+                        () = self.supplied.notified() => {}
+                    },
                 }
             }
             Ok(())

@@ -15,6 +15,7 @@ mod heartbeat;
 mod io_driver;
 mod moments;
 mod overlapped;
+mod pieces;
 mod push_payload;
 mod rank;
 mod request;
@@ -56,9 +57,9 @@ pub use windlass_worker_core::PushResult as Taken;
 use windlass_worker_core::{AckPolicy, Encoder, Event, Worker};
 pub use windlass_worker_core::{PushResult, Work};
 
-pub use windlass_worker_core::collective::{Compressor, Gathered, Reduce, Tensors};
+pub use windlass_worker_core::collective::{Compressor, Gathered, InPlace, Piece, Reduce, Tensors};
 
-pub use blocking::{BlockingClient, BlockingGroup};
+pub use blocking::{BlockingClient, BlockingGroup, InPlaceReduce};
 pub use error::ClientError;
 pub use gradient_buffers::Gradient;
 pub use group::Group;
@@ -396,13 +397,25 @@ impl Client {
     /// # Errors
     /// As [`pull`](Self::pull).
     pub async fn result(&mut self, values: &mut [f32]) -> Result<Next, ClientError> {
+        self.result_into(Some(values)).await
+    }
+
+    /// As [`result`](Self::result), for a worker that is about to leave and does not need the parameters.
+    ///
+    /// # Errors
+    /// As [`pull`](Self::pull).
+    pub async fn wait_for_all(&mut self) -> Result<(), ClientError> {
+        self.result_into(None).await.map(drop)
+    }
+
+    async fn result_into(&mut self, mut values: Option<&mut [f32]>) -> Result<Next, ClientError> {
         loop {
             if let Err(error) = self.session.say(Body::Done).await
                 && !error.is_passing()
             {
                 return Err(error);
             }
-            match self.exchange(Event::Result, None, Some(values)).await? {
+            match self.exchange(Event::Result, None, values.as_deref_mut()).await? {
                 // After a recovery it has only learned that the training is still over.
                 Next::Finished if !self.core.is_done() => {}
                 next => return Ok(next),
@@ -511,6 +524,7 @@ impl Client {
         let expected = self.layout.total() as usize;
         let of_gradient = |pushed: &Pushed| match pushed {
             Pushed::Gradient(gradient) => Some(gradient.len()),
+            Pushed::Shared(pieces) => Some(pieces.iter().map(|piece| piece.len() / 4).sum()),
             Pushed::Encoded => None,
         };
         let lengths = [gradient.as_ref().and_then(of_gradient), values.as_ref().map(|values| values.len())];
@@ -519,6 +533,9 @@ impl Client {
         }
         let going = match (gradient, &event) {
             (Some(Pushed::Gradient(gradient)), Event::Push { work, .. }) => self.outgoing(gradient, *work),
+            (Some(Pushed::Shared(pieces)), Event::Push { .. }) => {
+                OutgoingPush::Whole(PushPayload::of_pieces(&pieces, &self.cuts))
+            }
             (Some(Pushed::Encoded), Event::Push { .. }) => {
                 OutgoingPush::Whole(PushPayload::encoded(self.encoder.end_parts()))
             }

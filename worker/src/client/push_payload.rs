@@ -8,6 +8,8 @@ use windlass_common::slice_map::{SliceMap, SliceRange};
 use windlass_transport::bytes_of;
 use windlass_worker_core::Payload;
 
+use super::pieces::PieceMap;
+
 /// A gradient on its way.
 #[derive(Debug)]
 pub(crate) struct PushPayload {
@@ -22,6 +24,16 @@ impl PushPayload {
         Self {
             payloads: (0..cuts.shards()).map(|shard| cuts.of(shard).iter().map(slice).collect()).collect(),
         }
+    }
+
+    /// The same for the bytes of a gradient that is in pieces.
+    pub(crate) fn of_pieces(pieces: &[Bytes], cuts: &SliceMap) -> Self {
+        let map = PieceMap::new(pieces.iter().map(Bytes::len));
+        let locate = |slice: &SliceRange| map.locate(slice.flat.start * 4..slice.flat.end * 4);
+        let of_shard = |shard| {
+            cuts.of(shard).iter().flat_map(locate).map(|(piece, range)| pieces[piece].slice(range)).collect()
+        };
+        Self { payloads: (0..cuts.shards()).map(of_shard).collect() }
     }
 
     /// The encoding of a gradient for each shard.

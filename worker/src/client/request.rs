@@ -1,5 +1,6 @@
 //! Defines what a request of the client pushes, and what follows it.
 
+use bytes::Bytes;
 use windlass_common::ids::Step;
 
 use super::gradient_buffers::Gradient;
@@ -8,6 +9,8 @@ use super::gradient_buffers::Gradient;
 #[derive(Debug)]
 pub(crate) enum Pushed {
     Gradient(Gradient),
+    /// A gradient in f32, in pieces that are sent as they are.
+    Shared(Vec<Bytes>),
     /// What has been encoded part by part.
     Encoded,
 }

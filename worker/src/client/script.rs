@@ -3,16 +3,17 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use windlass_common::ids::{ClientId, GroupId, Stage, WorkerId};
+use tokio::sync::mpsc::UnboundedReceiver;
+use windlass_common::ids::{ClientId, GroupId, ShardId, Stage, WorkerId};
 use windlass_common::wire::{
     self, Answer, POST_KEY_BYTES_MAX, POST_VALUE_BYTES_MAX, Question, STATE_BYTES_MAX, WorkerReport,
 };
 use windlass_worker_core::Feedback;
-use windlass_worker_core::collective::{Collective, Compressor, Gathered, Reduce};
+use windlass_worker_core::collective::{Collective, Compressor, Gathered, InPlace, Reduce};
 
 use super::control_stream::COORDINATOR;
 use super::error::ClientError;
-use super::group::Group;
+use super::group::{Feed, Group, Supply};
 use super::run_watch::RunWatch;
 use super::timeline::Exchanged;
 use super::timeouts::REJOINS_MAX;
@@ -57,7 +58,25 @@ impl Client {
         let call = Collective::reduce(context, input, out, &mut compressor);
         self.times.encoding += begun.elapsed();
         self.timeline.encoded(begun.elapsed());
-        self.call_world(call, input.work.map(|_| ClientId(self.worker().0))).await
+        self.call_world(call, input.work.map(|_| ClientId(self.worker().0)), None).await
+    }
+
+    /// As [`reduce`](Self::reduce), for gradients that arrive through `supplies` and are overwritten with their mean.
+    pub(super) async fn reduce_in_place(
+        &mut self,
+        input: InPlace,
+        tag: &str,
+        supplies: UnboundedReceiver<Supply>,
+    ) -> Result<Gathered, ClientError> {
+        if !self.plan().restarts_together() {
+            return Err(ClientError::invalid("only an averaging run can reduce in place"));
+        }
+        let (context, pushed) = (self.world.begin_weighted(input.weight, tag)?, input.work);
+        let compressor = Arc::clone(&self.compressor);
+        let mut compressor = compressor.lock().await;
+        let call = Collective::reduce_in_place(context, input, &mut compressor);
+        let feed = Feed { supplies, fed_at: Instant::now() };
+        self.call_world(call, pushed.map(|_| ClientId(self.worker().0)), Some(feed)).await
     }
 
     /// As [`Group::gather`], in the group of all workers.
@@ -71,22 +90,27 @@ impl Client {
         tag: &str,
     ) -> Result<Gathered, ClientError> {
         let call = self.world.begin_gather(bytes, receivers, tag)?;
-        self.call_world(call, None).await
+        self.call_world(call, None, None).await
     }
 
     async fn call_world(
         &mut self,
         mut call: Collective<'_>,
         pushed: Option<ClientId>,
+        mut feed: Option<Feed>,
     ) -> Result<Gathered, ClientError> {
         let (begun, mut rejoins) = (Instant::now(), 0);
         self.timeline.begin(begun);
         self.times.hold = loop {
-            match self.world.run(&mut call).await {
+            match self.world.run(&mut call, feed.as_mut()).await {
                 Ok(held) => break held,
                 Err(error) => self.recover(error, &mut rejoins).await?,
             }
-            call.restart();
+            match self.plan().restarts_together() {
+                // This is still the same incarnation, so the shards remember the call.
+                true => (0..self.route.shards()).for_each(|shard| call.resend(ShardId(shard))),
+                false => call.restart(),
+            }
         };
         let gathered = call.finish();
         if let Some(steps) = gathered.steps {
@@ -96,7 +120,7 @@ impl Client {
         let next = gathered.steps.unwrap_or(self.core.step());
         self.timeline.end(Instant::now(), Exchanged { pushed, held: self.times.hold.0, next });
         if !self.watch.stage().is_idle() {
-            self.times.exchanged_since(begun, self.times.encoding);
+            self.times.exchanged_since(feed.map_or(begun, |feed| feed.fed_at), self.times.encoding);
         }
         Ok(gathered)
     }
@@ -117,18 +141,24 @@ impl Client {
     /// Replaces the servers' parameters on all shards at once, bypassing their optimizer. With `state` it also
     /// replaces the script's state, and in an averaging run it is then a restart point for checkpoints.
     ///
+    /// Both are given in pieces, end to end, and are not copied as a whole.
+    ///
     /// # Errors
     /// If `values` has the wrong length, or the run has ended or rolled back.
-    pub async fn publish(&mut self, values: &[f32], state: Option<&[u8]>) -> Result<(), ClientError> {
-        self.check_length(values)?;
-        ClientError::check_length("the state", state.map_or(0, <[u8]>::len), STATE_BYTES_MAX as usize)?;
+    pub async fn publish(&mut self, values: &[&[f32]], state: Option<&[&[u8]]>) -> Result<(), ClientError> {
+        self.check_length(values.iter().map(|piece| piece.len()).sum())?;
+        let state_bytes = state.unwrap_or_default().iter().map(|piece| piece.len()).sum();
+        ClientError::check_length("the state", state_bytes, STATE_BYTES_MAX as usize)?;
         let mut rejoins = 0;
         loop {
             self.uploads += 1;
             let published = async {
-                let upload = self.uploads;
+                let (upload, begun) = (self.uploads, Instant::now());
                 let counts = transfer::upload(&self.route, &self.cuts, upload, values, state).await?;
-                self.session.ask(Question::Publish { upload, has_state: state.is_some(), counts }).await
+                let upload_us = begun.elapsed().as_micros().try_into().unwrap_or(u64::MAX);
+                self.session
+                    .ask(Question::Publish { upload, has_state: state.is_some(), counts, upload_us })
+                    .await
             };
             match published.await {
                 Ok(_) => break,
@@ -139,20 +169,31 @@ impl Client {
         Ok(())
     }
 
-    /// Fetches the servers' current parameters in exact f32, and returns the script's state. It waits only for the
-    /// run to start, and has no effect on pulls.
+    /// Fetches the servers' current parameters in exact f32, the script's state, or both from one publication. The
+    /// state is returned, and is empty without `with_state`. This waits only for the run to start, and has no effect
+    /// on pulls.
     ///
     /// # Errors
     /// As [`publish`](Self::publish).
-    pub async fn fetch(&mut self, values: &mut [f32]) -> Result<Vec<u8>, ClientError> {
-        self.check_length(values)?;
+    pub async fn fetch(
+        &mut self,
+        mut values: Option<&mut [f32]>,
+        with_state: bool,
+    ) -> Result<Vec<u8>, ClientError> {
+        values.iter().try_for_each(|values| self.check_length(values.len()))?;
         let mut rejoins = 0;
         loop {
-            match transfer::fetch(&self.route, &self.cuts, values).await {
+            match transfer::fetch(&self.route, &self.cuts, values.as_deref_mut(), with_state).await {
                 Err(error) => self.recover(error, &mut rejoins).await?,
                 state => return state,
             }
         }
+    }
+
+    /// Releases the buffer of the last pull for other uses. The next request must be a pull, which then gets all
+    /// parameters.
+    pub fn forget_pull(&mut self) {
+        self.core.forget_values();
     }
 
     /// Reports that this worker has finished its training with this index, and waits until all workers have. Steps,
@@ -239,8 +280,8 @@ impl Client {
         recovered.map_err(|error| self.watch.explain(error))
     }
 
-    fn check_length(&self, values: &[f32]) -> Result<(), ClientError> {
-        match (self.layout.total() as usize, values.len()) {
+    fn check_length(&self, found: usize) -> Result<(), ClientError> {
+        match (self.layout.total() as usize, found) {
             (expected, found) if expected != found => Err(ClientError::Length { expected, found }),
             _ => Ok(()),
         }

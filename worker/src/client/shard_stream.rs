@@ -38,6 +38,8 @@ pub(crate) struct ShardStream {
     codecs: Codecs,
     /// The learning rate of pushes, if not that of the plan.
     pub(crate) rate: Option<f32>,
+    /// Without this, a pull only waits.
+    pub(crate) wants_values: bool,
 }
 
 /// What goes to the shard.
@@ -62,7 +64,7 @@ impl ShardStream {
         send(&mut sender, &mut buffer, envelope.header(Body::Open { shard }), shard).await?;
         let outbound = ShardRequests { shard, sender, buffer };
         let inbound = ShardReplies::new(shard, connection.clone(), receiver, codecs, silence);
-        Ok(Self { outbound, inbound, codecs, rate: None })
+        Ok(Self { outbound, inbound, codecs, rate: None, wants_values: true })
     }
 
     /// Both ways, of which one may be waited for beside the other.
@@ -120,7 +122,8 @@ impl ShardStream {
     }
 
     fn pull(&mut self, pull: Option<(Pull, bool)>) -> Option<wire::Pull> {
-        pull.map(|(pull, stay)| self.inbound.expect(pull, stay))
+        let slices = if self.wants_values { Vec::new() } else { vec![wire::Pull::NO_SLICE] };
+        pull.map(|(pull, stay)| wire::Pull { slices, ..self.inbound.expect(pull, stay) })
     }
 
     fn push(&self, push: Push, parts: Vec<Part>, payload_bytes: u64) -> wire::Push {

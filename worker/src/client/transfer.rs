@@ -9,10 +9,11 @@ use parking_lot::Mutex;
 use windlass_common::blob::even_part;
 use windlass_common::ids::ShardId;
 use windlass_common::slice_map::SliceMap;
-use windlass_common::wire::{Body, PublicationId, STATE_BYTES_MAX, WorkCounts};
+use windlass_common::wire::{Body, Fetch, PublicationId, STATE_BYTES_MAX, WorkCounts};
 
 use super::control_stream::brief;
 use super::error::ClientError;
+use super::pieces::PieceMap;
 use super::route::{CallStream, Route};
 
 /// The bytes that are copied at a time.
@@ -26,14 +27,22 @@ pub(super) async fn upload(
     route: &Route,
     cuts: &SliceMap,
     number: u64,
-    values: &[f32],
-    state: Option<&[u8]>,
+    values: &[&[f32]],
+    state: Option<&[&[u8]]>,
 ) -> Result<WorkCounts, ClientError> {
-    let (state_bytes, state) = (state.map(|state| state.len() as u64), state.unwrap_or_default());
+    let (has_state, state) = (state.is_some(), state.unwrap_or_default());
+    let in_values = &PieceMap::new(values.iter().map(|piece| piece.len()));
+    let in_state = &PieceMap::new(state.iter().map(|piece| piece.len()));
+    let state_bytes = has_state.then_some(in_state.total() as u64);
     let to_shard = |shard: ShardId| async move {
-        let slices = cuts.of(shard.index()).iter().map(|slice| cast_slice(&values[slice.flat.clone()]));
-        let parts =
-            Vec::from_iter(slices.chain([&state[even_part(state.len() as u64, route.shards(), shard.0)]]));
+        let mut parts: Vec<&[u8]> = Vec::new();
+        for slice in cuts.of(shard.index()) {
+            parts.extend(
+                in_values.locate(slice.flat.clone()).map(|(piece, at)| cast_slice(&values[piece][at])),
+            );
+        }
+        let own_state = in_state.locate(even_part(state_bytes.unwrap_or(0), route.shards(), shard.0));
+        parts.extend(own_state.map(|(piece, at)| &state[piece][at]));
         let payload_bytes = parts.iter().map(|part| part.len() as u64).sum();
         let mut retries = 0;
         loop {
@@ -63,17 +72,20 @@ async fn upload_once(
     }
 }
 
-/// Fetches the parameters into `values`, and returns the script's state. Both are of one publication.
+/// Fetches the parameters into `values`, and returns the script's state if that is wanted. Both are of one publication.
 pub(super) async fn fetch(
     route: &Route,
     cuts: &SliceMap,
-    values: &mut [f32],
+    values: Option<&mut [f32]>,
+    state: bool,
 ) -> Result<Vec<u8>, ClientError> {
-    let target = &Mutex::new(Target { values: cast_slice_mut(values), state: Vec::new() });
+    let wanted = Fetch { parameters: values.is_some(), state };
+    let target =
+        &Mutex::new(Target { values: cast_slice_mut(values.unwrap_or_default()), state: Vec::new() });
     let from_shard = |shard: ShardId| async move {
         let mut retries = 0;
         loop {
-            match fetch_once(route, cuts, shard, target).await {
+            match fetch_once(route, cuts, shard, wanted, target).await {
                 Err(error) => route.before_retry(error, &mut retries).await?,
                 publication => return publication,
             }
@@ -103,17 +115,19 @@ async fn fetch_once(
     route: &Route,
     cuts: &SliceMap,
     shard: ShardId,
+    wanted: Fetch,
     target: &Mutex<Target<'_>>,
 ) -> Result<(PublicationId, usize), ClientError> {
     let CallStream { mut requests, mut replies } = route.open(shard, false).await?;
-    requests.send(Body::Fetch, None).await?;
+    requests.send(Body::Fetch(wanted), None).await?;
     let (publication, total, found) = match replies.next().await? {
         Body::Fetched { publication, state_bytes: total @ ..=STATE_BYTES_MAX, payload_bytes } => {
             (publication, total, payload_bytes)
         }
         other => return Err(ClientError::protocol(shard, brief(&other))),
     };
-    let slices = cuts.of(shard.index()).iter().map(|slice| (false, 4 * slice.flat.start..4 * slice.flat.end));
+    let slices = cuts.of(shard.index()).iter().filter(|_| wanted.parameters);
+    let slices = slices.map(|slice| (false, 4 * slice.flat.start..4 * slice.flat.end));
     let parts: Vec<(bool, Range<usize>)> =
         slices.chain([(true, even_part(total, route.shards(), shard.0))]).collect();
     if parts.iter().map(|(_, range)| range.len() as u64).sum::<u64>() != found {
@@ -122,7 +136,8 @@ async fn fetch_once(
     if let Target { state, .. } = &mut *target.lock()
         && state.len() < total as usize
     {
-        state.resize(total as usize, 0);
+        // Zeroed memory is mapped only when it is written, so this is not a `resize`.
+        *state = vec![0; total as usize];
     }
     let mut buffer = vec![0; PIECE_BYTES.min(found as usize)];
     for (is_state, range) in parts {

@@ -136,7 +136,7 @@ pub(super) fn trial(setup: &Setup, group: &Group, mode: ModeSpec, lr: f64) -> Ou
     settings.federated.rounds = None;
     settings.optimization.epochs =
         Some(setup.flags.grid_epochs.unwrap_or((epochs / 4.0).max(epochs.min(1.0))));
-    settings.optimization.evaluate_every = Some(i64::MAX as u64);
+    settings.optimization.evaluate_every = Some(windlass_common::plan::EVALUATE_NEVER);
     Ok(setup.experiment(config, "rates", &setup.run_name(group, mode, Some(lr)), setup.seeds()[0]))
 }
 

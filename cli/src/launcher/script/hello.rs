@@ -29,6 +29,8 @@ pub(super) struct Hello {
     clients: u32,
     is_elastic: bool,
     is_compressed: bool,
+    /// False with `--no-overlap`.
+    overlaps: bool,
     keeps_checkpoints: bool,
     /// Whether every update of the servers has one push from each worker.
     is_lockstep: bool,
@@ -45,6 +47,8 @@ pub(super) struct Hello {
     pub(super) starts_over: bool,
     /// Whether this process evaluates the model instead of training it.
     evaluates: bool,
+    /// Whether the run may start from this process's parameters, so that it must send them with its declaration.
+    sends_parameters: bool,
     /// In federated modes without rounds, a limit on the updates of all clients together.
     client_updates: Option<u64>,
     /// What torchrun would tell a process about its node and its restarts.
@@ -76,6 +80,7 @@ impl Hello {
             clients: plan.cluster.workers_max(),
             is_elastic: plan.cluster.membership != Membership::Fixed,
             is_compressed: [plan.codecs.push, plan.codecs.pull] != [Codec::F32; 2],
+            overlaps: plan.training.overlap,
             keeps_checkpoints: plan.checkpoints.every != Every::Never,
             is_lockstep: is_lockstep(plan),
             every_steps: if let Some(Every::Steps(steps)) = every { Some(steps) } else { None },
@@ -86,6 +91,7 @@ impl Hello {
             extends: options.extends,
             starts_over: false,
             evaluates: false,
+            sends_parameters: false,
             client_updates: options.client_updates,
             local_rank: local.index,
             local_size: local.count,
@@ -94,6 +100,10 @@ impl Hello {
             name: plan.name.clone(),
             all_gpus: resources::divided_gpus(local),
         }
+    }
+
+    pub(super) fn wanting_parameters(&self, sends_parameters: bool) -> Self {
+        Self { sends_parameters, ..self.clone() }
     }
 
     pub(super) fn for_evaluator(&self) -> Self {

@@ -14,12 +14,15 @@ use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tempfile::TempDir;
 use windlass_common::exit::Exit;
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::Plan;
 use windlass_transport::Role;
+use windlass_worker::client::JoinOptions;
+use windlass_worker::loading::report_loading;
 
 use super::children::{Children, Program, name_of};
 use super::rendezvous::{LocalRank, Node};
@@ -56,6 +59,8 @@ pub(super) struct Script {
     sockets: Sockets,
     requests: Arc<Requests>,
     evaluator: Option<ScriptEvaluator>,
+    /// A process that has not joined after this long is reported as loading, well before any timeout.
+    report_after: Duration,
     // Dropped last, because it contains the sockets.
     directory: TempDir,
 }
@@ -99,6 +104,9 @@ impl ScriptWorkers {
             sockets,
             requests,
             evaluator: None,
+            report_after: Duration::from_secs(
+                plan.cluster.join_deadline_s.min(plan.cluster.rejoin_deadline_s),
+            ) / 4,
             directory,
         };
         Ok(Self { children: Children::new(run)?, script })
@@ -168,9 +176,32 @@ impl Script {
         self.process(&self.sockets.path(worker), worker, worker.0 == 0)
     }
 
-    /// Tells a worker where the servers are.
-    pub(super) fn admit(&self, worker: WorkerId, admission: Admission) {
+    /// Tells a worker where the servers are. Until its process declares its model or `exited` resolves, the
+    /// coordinator is told that it is loading.
+    pub(super) fn admit(
+        &self,
+        worker: WorkerId,
+        admission: Admission,
+        exited: impl Future<Output = ()> + Send + 'static,
+    ) {
+        // The identity is read now, because a temporary file is removed once training starts. If it cannot be read,
+        // the script reports that.
+        let options = JoinOptions::new(&admission.coordinator, &admission.identity);
         self.sockets.admit(worker, admission);
+        let (Ok(options), delay) = (options, self.report_after) else { return };
+        let declared = self.requests.declaration_of(Role::Worker(worker));
+        let reporting = async move {
+            tokio::time::sleep(delay).await;
+            let Err(error) = report_loading(&options).await;
+            tracing::warn!(%worker, %error, "cannot report that a worker is loading");
+        };
+        tokio::spawn(async move {
+            tokio::select! {
+                () = reporting => {}
+                () = declared => {}
+                () = exited => {}
+            }
+        });
     }
 
     /// Whether the process in this role has asked to be restarted once it has exited.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::Deserialize;
+use tokio::sync::watch;
 use tokio::time::Instant;
 use windlass_common::plan::Cluster;
 use windlass_transport::Role;
@@ -52,6 +53,8 @@ struct History {
     restarts: u32,
     /// The processes that have been started in this role.
     starts: u32,
+    /// Whether the latest one has declared its model.
+    has_declared: watch::Sender<bool>,
 }
 
 impl Requests {
@@ -66,7 +69,19 @@ impl Requests {
 
     /// Records that a process is about to start.
     pub(super) fn on_start(&self, role: Role) {
-        self.processes.lock().entry(role).or_default().starts += 1;
+        let mut processes = self.processes.lock();
+        let history = processes.entry(role).or_default();
+        (history.starts, history.has_declared) = (history.starts + 1, watch::Sender::default());
+    }
+
+    pub(super) fn on_declaration(&self, role: Role) {
+        self.processes.lock().entry(role).or_default().has_declared.send_replace(true);
+    }
+
+    /// Resolves when the latest process in this role has declared its model, or has been replaced.
+    pub(super) fn declaration_of(&self, role: Role) -> impl Future<Output = ()> + use<> {
+        let mut has_declared = self.processes.lock().entry(role).or_default().has_declared.subscribe();
+        async move { drop(has_declared.wait_for(|&has_declared| has_declared).await) }
     }
 
     /// How many processes have had this role before the latest, for whatever reason they ended.

@@ -128,11 +128,12 @@ async fn serve(
     declarations: Option<&mpsc::Sender<Declared>>,
 ) -> io::Result<()> {
     let worker = WorkerId(hello.rank);
-    let declared = connection.handshake(hello).await?;
     // After admission, the parameters would only occupy memory.
-    match declarations.filter(|_| !admissions.borrow().contains_key(&worker)) {
-        Some(sender) => drop(sender.try_send(declared)),
-        None => drop(declared),
+    let declarations = declarations.filter(|_| !admissions.borrow().contains_key(&worker));
+    let declared = connection.handshake(hello, declarations.is_some()).await?;
+    connection.requests.on_declaration(connection.role);
+    if let Some(sender) = declarations {
+        let _ = sender.try_send(declared);
     }
     let (mut changes, mut is_admitted) = (admissions.subscribe(), false);
     loop {
@@ -167,15 +168,18 @@ impl<'a> Connection<'a> {
         Self { stream: BufReader::new(stream), role, requests }
     }
 
-    /// Greets the process, and reads its declaration.
-    pub(super) async fn handshake(&mut self, hello: &Hello) -> io::Result<Declared> {
-        self.write(hello).await?;
+    /// Greets the process, and reads its declaration. The process sends parameters and state only if they are wanted.
+    pub(super) async fn handshake(&mut self, hello: &Hello, wants_parameters: bool) -> io::Result<Declared> {
+        self.write(&hello.wanting_parameters(wants_parameters)).await?;
         let spec: ModelSpec = self.read().await?;
         let Some(count) = spec.parameter_count() else {
             let message = format!("a model may have at most {VALUES_MAX} parameters");
             self.write(&Answer::Refused(message.clone())).await?;
             return Err(io::Error::other(message));
         };
+        if !wants_parameters {
+            return Ok(Declared { spec, parameters: Vec::new(), state: Vec::new() });
+        }
         let mut parameters = vec![0.0_f32; usize::try_from(count).map_err(io::Error::other)?];
         self.stream.read_exact(bytemuck::cast_slice_mut(&mut parameters)).await?;
         // The buffer grows as the bytes arrive, so a wrong length allocates nothing.

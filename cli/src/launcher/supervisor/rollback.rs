@@ -55,7 +55,7 @@ pub(super) fn next_evaluation_point(
     has_rolled_back: bool,
 ) -> u64 {
     let every = plan.training.evaluate_every.max(1);
-    if every > plan.goal().total() {
+    if every > plan.goal().total() || !plan.has_snapshots() {
         return 1;
     }
     if has_rolled_back {

@@ -104,9 +104,9 @@ impl Controller for Tolerant {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         self.path.acknowledged(now, sent, bytes, rtt);
         self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
-        if self.path.queue > self.path.queue_limit() / 2.0 {
+        if self.path.queue > self.path.queue_limit() {
             self.extra = self.extra.saturating_sub(bytes / EXTRA_DIVISOR);
-        } else if !app_limited {
+        } else if !app_limited && self.path.queue <= self.path.queue_limit() / 2.0 {
             self.extra += bytes / EXTRA_DIVISOR;
         }
     }

@@ -24,13 +24,16 @@ pub(super) struct Averaging {
     is_requested: bool,
     /// Whether a restart point waits to become a checkpoint.
     is_ready: bool,
+    /// Whether the shards have been told to free it.
+    is_dropped: bool,
 }
 
 impl Averaging {
     /// The state of a run that starts from this state; `None` unless it is an averaging run.
     pub(super) fn new(plan: &Plan, state: &RunState) -> Option<Self> {
         let counts = WorkCounts { steps: Step(state.steps), examples: state.examples, records: 0 };
-        let new = Self { restart_point: (counts, 0), is_requested: false, is_ready: false };
+        let new =
+            Self { restart_point: (counts, 0), is_requested: false, is_ready: false, is_dropped: false };
         plan.is_averaging().then_some(new)
     }
 
@@ -44,7 +47,7 @@ impl Averaging {
 impl Coordinator {
     pub(super) fn note_restart_point(&mut self, counts: WorkCounts, flush: u64) {
         if let Some(averaging) = &mut self.averaging {
-            averaging.restart_point = (counts, flush);
+            (averaging.restart_point, averaging.is_dropped) = ((counts, flush), false);
         }
     }
 
@@ -74,6 +77,19 @@ impl Coordinator {
             // Shard 0 counts the steps between checkpoints itself, so that the signal comes with a definite call.
             averaging.is_requested = true;
             out.push(Effect::Order { shard: ShardId(0), order: Order::WantCheckpoint });
+        }
+    }
+
+    /// Has the shards free a restart point that can no longer become a checkpoint. Shard 0 offers it only until it
+    /// counts another step, and reports that step after any such offer.
+    pub(super) fn drop_passed_restart_point(&mut self, out: &mut Vec<Effect>) {
+        let Some(averaging) = self.averaging.as_mut().filter(|own| !own.is_ready && !own.is_dropped) else {
+            return;
+        };
+        let (counts, flush) = averaging.restart_point;
+        if self.flushes.is_done(flush) && self.progress.steps() > counts.steps.0 {
+            averaging.is_dropped = true;
+            self.to_all_shards(&Order::DropRestartPoint, out);
         }
     }
 

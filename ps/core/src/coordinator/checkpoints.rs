@@ -21,6 +21,10 @@ pub const AGAIN_AFTER_S: u64 = 10;
 /// A coordinator that is told to end has this many seconds to write a last checkpoint.
 pub const GRACE_S: u64 = 10;
 
+/// With an adaptive interval, checkpoints are this many times as far apart as the last one took. That keeps their
+/// cost under 5%, including the time in which the workers prepare their state, which is not measured.
+pub const INTERVAL_PER_COST: u64 = 30;
+
 /// What the coordinator remembers of a run in a checkpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunState {
@@ -55,7 +59,12 @@ pub struct Complete {
 /// The checkpoints of a run.
 #[derive(Debug)]
 pub(super) struct Checkpoints {
+    /// The current interval.
     every: Every,
+    /// The plan's interval in seconds, if slow checkpoints lengthen it.
+    adaptive_from_s: Option<u64>,
+    /// In an averaging run, how long the latest restart point took to reach the servers.
+    pub(super) upload_us: u64,
     /// Whether shards apply pushes by themselves, and so have to pause.
     pauses: bool,
     next: u64,
@@ -98,6 +107,11 @@ impl Checkpoints {
             matches!(rules::rules(plan).0, Apply::HoldAll | Apply::Immediate { .. } | Apply::Mix { .. });
         Self {
             every: plan.checkpoints.every,
+            adaptive_from_s: match plan.checkpoints.every {
+                Every::Seconds(seconds) if plan.checkpoints.adaptive => Some(seconds),
+                _ => None,
+            },
+            upload_us: 0,
             pauses,
             next: restore.map_or(1, |r| r.next),
             asked: false,
@@ -121,6 +135,14 @@ impl Checkpoints {
 
     pub(super) fn is_running(&self) -> bool {
         self.running.is_some()
+    }
+
+    /// Adapts the interval to a checkpoint that took this long to write.
+    fn adapt(&mut self, write_us: u64) {
+        if let Some(least) = self.adaptive_from_s {
+            let cost_us = write_us.saturating_add(self.upload_us);
+            self.every = Every::Seconds(least.max(cost_us.saturating_mul(INTERVAL_PER_COST) / 1_000_000));
+        }
     }
 
     pub(super) fn is_due(&self, now: Time, steps: u64) -> bool {
@@ -427,6 +449,7 @@ impl Coordinator {
             self.checkpoint_failed(now, format!("could not save checkpoint {number}: {why}"), out);
             return;
         }
+        self.checkpoints.adapt(now.0.saturating_sub(running.began.0));
         let RunState { examples, rounds, .. } = running.state;
         let status = &mut self.checkpoints.status;
         status.newest = Some(Checkpointed { number, at_us: now.0, examples, rounds });

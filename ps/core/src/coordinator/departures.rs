@@ -68,6 +68,7 @@ impl Coordinator {
     ) {
         self.observers.retain(|&s| s != session);
         self.unplaced.retain(|&s| s != session);
+        self.starting.retain(|_, (reporter, _)| *reporter != session);
         if let Some(id) = self.worker_at(session) {
             let state = if silent { WorkerState::Silent } else { WorkerState::Dead };
             self.gone(now, id, state, why, out);

@@ -162,7 +162,7 @@ impl Coordinator {
 
     pub(super) fn give_up_the_lost(&mut self, now: Time, deadline: u64, out: &mut Vec<Effect>) {
         let is_lost = |w: &Worker| matches!(w.state, WorkerState::Silent | WorkerState::Dead);
-        let late = |w: &Worker| is_lost(w) && now >= w.lost_at.plus_seconds(deadline);
+        let late = |w: &Worker| is_lost(w) && now >= w.awaited_since().plus_seconds(deadline);
         let anyone = self.workers.values().any(Worker::is_active);
         if let Some(rounds) = self.rounds.as_mut().filter(|_| anyone && self.plan.goes_on_without_workers()) {
             for (&id, _) in self.workers.iter().filter(|(_, w)| late(w)) {
@@ -186,7 +186,7 @@ impl Coordinator {
             return;
         }
         let last = self.workers.iter().filter(|(_, w)| !w.why_lost.is_empty()).max_by_key(|(_, w)| w.lost_at);
-        let since = self.workers.values().map(|w| w.lost_at).max().unwrap_or(now);
+        let since = self.workers.values().map(Worker::awaited_since).max().unwrap_or(now);
         if now >= since.plus_seconds(deadline) {
             let last =
                 last.map_or_else(String::new, |(id, w)| format!(" ({id} was the last: {})", w.why_lost));

@@ -37,6 +37,13 @@ pub enum Event {
         /// Whether it has yet to load its data.
         is_loading: bool,
     },
+    /// The launcher of a worker reports that its process is loading, for as long as this session lasts.
+    WorkerStarting {
+        /// The launcher's control stream.
+        session: SessionId,
+        /// The worker.
+        worker: WorkerId,
+    },
     /// A worker has loaded its data.
     WorkerLoaded {
         /// Its control stream.

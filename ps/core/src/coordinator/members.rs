@@ -61,6 +61,8 @@ pub(super) struct Worker {
     /// What its script measures, by name.
     pub(super) metrics: BTreeMap<String, f64>,
     pub(super) lost_at: Time,
+    /// The last time at which its next process was known to be loading.
+    pub(super) starting_at: Time,
     pub(super) why_lost: String,
     pub(super) report: WorkerReport,
 }
@@ -102,6 +104,7 @@ impl Worker {
             transferred: Time(0),
             metrics: BTreeMap::new(),
             lost_at: now,
+            starting_at: Time(0),
             why_lost: String::new(),
             report: WorkerReport::default(),
         }
@@ -110,6 +113,11 @@ impl Worker {
     /// A worker that had incarnations before the run was restored.
     pub(super) fn expected_again(now: Time, incarnation: Incarnation) -> Self {
         Self { incarnation, ..Self::expected(now) }
+    }
+
+    /// When the rejoin timeout of a lost worker began.
+    pub(super) fn awaited_since(&self) -> Time {
+        self.lost_at.max(self.starting_at)
     }
 
     pub(super) fn is_active(&self) -> bool {
@@ -204,6 +212,7 @@ impl Coordinator {
             out.push(Effect::Send { session, body: Body::Refused(Reject::UnknownWorker { worker: id }) });
             return;
         };
+        self.starting.remove(&id);
         let incarnation = worker.incarnation.next();
         if let Some(earlier) = worker.session.take() {
             let found = worker.incarnation;

@@ -32,7 +32,7 @@ use windlass_common::wire::{
 };
 
 pub use averaging::ROLLBACK_WITHIN_S;
-pub use checkpoints::{AGAIN_AFTER_S, Complete, GRACE_S, RunState, TAKEN_WITHIN_S};
+pub use checkpoints::{AGAIN_AFTER_S, Complete, GRACE_S, INTERVAL_PER_COST, RunState, TAKEN_WITHIN_S};
 pub use event::{Effect, Event};
 pub use replica_placement::{Copy, PLACED_AGAIN_S, SEATED_WITHIN_S};
 pub use windlass_common::records::Placed;
@@ -81,6 +81,8 @@ pub struct Coordinator {
     began: Time,
     /// When enough workers had joined, while the start waits for some of them to load their data.
     loading_since: Option<Time>,
+    /// The workers whose processes are loading before they join: the session that reports it, and since when.
+    starting: BTreeMap<WorkerId, (SessionId, Time)>,
     told: Time,
     servers: BTreeMap<ServerId, Server>,
     /// The servers of each shard, once they have been decided, and the shards whose standby is complete.
@@ -245,6 +247,7 @@ impl Coordinator {
             now,
             began: now,
             loading_since: None,
+            starting: BTreeMap::new(),
             told: now,
             servers: BTreeMap::new(),
             placement: Vec::new(),
@@ -330,6 +333,7 @@ impl Coordinator {
             Event::WorkerJoined { session, worker, process, is_loading } => {
                 self.worker_joined(now, session, worker, (process, is_loading), out)
             }
+            Event::WorkerStarting { session, worker } => self.worker_starting(now, session, worker),
             Event::WorkerLoaded { session } => self.worker_loaded(now, session, out),
             Event::ObserverJoined { session } => self.observer_joined(session, self.is_placed(), out),
             Event::WatcherJoined { session } => self.observer_joined(session, true, out),
@@ -556,6 +560,7 @@ impl Coordinator {
     }
 
     fn tick(&mut self, now: Time, out: &mut Vec<Effect>) {
+        self.await_starting(now, out);
         match self.phase {
             Phase::Gathering if self.loading_since.is_some() => self.await_loading(now, out),
             Phase::Gathering => self.gather(now, out),

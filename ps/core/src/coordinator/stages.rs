@@ -55,7 +55,10 @@ impl Coordinator {
                 let answer = self.post(id, &key, value);
                 self.answer(id, request, answer, out);
             }
-            Question::Publish { upload, has_state, counts } => {
+            Question::Publish { upload, has_state, counts, upload_us } => {
+                if has_state && self.averaging.is_some() {
+                    self.checkpoints.upload_us = upload_us;
+                }
                 worker.publishing = Some(Publishing { request, upload, has_state, counts, flush: None });
             }
             Question::DefineModel(variables) => self.define_model((id, request), variables, out),
@@ -130,6 +133,7 @@ impl Coordinator {
         self.release_barriers(out);
         if self.averaging.is_some() {
             self.checkpoint_if_due(now, out);
+            self.drop_passed_restart_point(out);
         }
         self.roll_back_if_due(now, out);
     }

@@ -12,6 +12,25 @@ impl Coordinator {
         self.workers.iter().filter(|(_, w)| w.is_active() && w.is_loading).map(|(&id, _)| id)
     }
 
+    pub(super) fn worker_starting(&mut self, now: Time, session: SessionId, id: WorkerId) {
+        if self.workers.contains_key(&id) {
+            self.starting.insert(id, (session, now));
+        }
+    }
+
+    /// Restarts the join and rejoin timeouts while a worker's process is loading, up to the stall timeout.
+    pub(super) fn await_starting(&mut self, now: Time, out: &mut Vec<Effect>) {
+        let timeout = self.plan.cluster.stall_deadline_s;
+        let overdue = self.starting.extract_if(.., |_, (_, since)| now >= since.plus_seconds(timeout)).min();
+        if let (Some((id, _)), Phase::Gathering) = (overdue, self.phase) {
+            return self.fail(not_loaded(id, timeout), out);
+        }
+        for &id in self.starting.keys() {
+            self.began = now;
+            self.workers.entry(id).and_modify(|worker| worker.starting_at = now);
+        }
+    }
+
     pub(super) fn worker_loaded(&mut self, now: Time, session: SessionId, out: &mut Vec<Effect>) {
         let Some(id) = self.worker_at(session) else { return };
         self.workers.entry(id).and_modify(|worker| worker.is_loading = false);
@@ -53,11 +72,7 @@ impl Coordinator {
         let timeout = self.plan.cluster.stall_deadline_s;
         let first = self.loading().next();
         match first {
-            Some(id) if now >= since.plus_seconds(timeout) => {
-                let reason =
-                    format!("{id} did not load its data within {timeout} s; hint: raise `--stall-timeout`");
-                self.fail(reason, out);
-            }
+            Some(id) if now >= since.plus_seconds(timeout) => self.fail(not_loaded(id, timeout), out),
             Some(_) => {}
             None if self.workers.values().any(|worker| worker.state == WorkerState::Dead) => {
                 self.give_up_the_lost(now, self.plan.cluster.rejoin_deadline_s, out);
@@ -66,4 +81,8 @@ impl Coordinator {
             None => (self.loading_since, self.began) = (None, now),
         }
     }
+}
+
+fn not_loaded(id: WorkerId, timeout: u64) -> String {
+    format!("{id} did not load its data within {timeout} s; hint: raise `--stall-timeout`")
 }

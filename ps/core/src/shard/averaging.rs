@@ -2,13 +2,13 @@
 //!
 //! Chunk 0 of every call of the world group reaches shard 0, so that shard counts for the run. The other shards learn
 //! the counts with each publication. Every shard retains the last publication with state, the *restart point*,
-//! because checkpoints hold exactly that.
+//! because checkpoints hold exactly that. It is freed once training has continued past it.
 
 use windlass_common::ids::{ClientId, Examples, Sequence, ShardId, Stage, Step, Version, WorkerId};
 use windlass_common::plan::{Every, Plan};
 use windlass_common::wire::{CallWork, Outcome, Record, Report, Signals, WorkCounts};
 
-use super::{Effect, Image, Shard};
+use super::{Effect, Image, ScriptState, Shard};
 use crate::Time;
 use crate::store::PushedGradient;
 
@@ -124,6 +124,13 @@ impl<B: PushedGradient> Shard<B> {
             loss: work.loss,
             outcome: Outcome::Applied { version: Version(after.steps.0), staleness: 0 },
         }
+    }
+
+    /// Frees the optimizer state and the parameters of the restart point, and retains only its counts.
+    pub(super) fn drop_restart_point(&mut self) {
+        let Some(Averaging { restart_point, .. }) = &mut self.averaging else { return };
+        *restart_point = Image { state: std::mem::take(&mut restart_point.state), ..Image::default() };
+        self.publications.state = ScriptState::default();
     }
 
     /// Makes the publication that has just been assigned the restart point.

@@ -28,8 +28,8 @@ impl<B: PushedGradient> Shard<B> {
                 Ok(())
             }
             ScriptRequestKind::Upload(upload) => self.upload(session, from.worker, upload, out),
-            ScriptRequestKind::Fetch => {
-                self.fetch(session, from.worker, out);
+            ScriptRequestKind::Fetch(wanted) => {
+                self.fetch(session, from.worker, wanted, out);
                 Ok(())
             }
         });

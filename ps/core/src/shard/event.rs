@@ -5,8 +5,8 @@ use windlass_common::ids::{
     ClientId, Examples, Incarnation, Lineage, MembershipVersion, RunId, Sequence, Step, Version, WorkerId,
 };
 use windlass_common::wire::{
-    CallId, Chunk, ChunkResult, Envelope, Order, Outcome, PublicationId, Pull, Push, Record, Reject, Report,
-    Resume, Wait, WorkCounts,
+    CallId, Chunk, ChunkResult, Envelope, Fetch, Order, Outcome, PublicationId, Pull, Push, Record, Reject,
+    Report, Resume, Wait, WorkCounts,
 };
 
 use crate::SessionId;
@@ -81,7 +81,7 @@ pub enum ScriptRequestKind {
     /// The shard's part of a publication.
     Upload(Upload),
     /// The current parameters and the script's state.
-    Fetch,
+    Fetch(Fetch),
 }
 
 /// A part of a worker's residuals for a checkpoint.

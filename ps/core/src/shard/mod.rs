@@ -208,10 +208,7 @@ impl<B: PushedGradient> Shard<B> {
             bases: Bases::new(plan.mode.in_flight()),
             parked: BTreeMap::new(),
             previous: None,
-            snapshots: Snapshots::new(
-                plan.training.evaluate_every,
-                SNAPSHOT_BYTES / (4 * layout.total()).max(1),
-            ),
+            snapshots: Snapshots::new(plan, SNAPSHOT_BYTES / (4 * layout.total()).max(1)),
             partial: 0,
             cut: Cut::None,
             aside: BTreeMap::new(),

@@ -81,6 +81,7 @@ impl<B: PushedGradient> Shard<B> {
             }
             Order::Flush { number } => out.push(Effect::Report(Report::Flushed { number })),
             Order::WantCheckpoint => self.averaging.iter_mut().for_each(|run| run.request_checkpoint(out)),
+            Order::DropRestartPoint => self.drop_restart_point(),
             Order::WantStop => self.averaging.iter_mut().for_each(|run| run.is_stopping = true),
             Order::Cut { checkpoint, .. } if self.averaging.is_some() => {
                 self.cut_at_restart_point(checkpoint, out)

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use windlass_common::blob::{Blob, even_part};
 use windlass_common::ids::{Version, WorkerId};
-use windlass_common::wire::{PublicationId, Reject, StateSize, WorkCounts};
+use windlass_common::wire::{Fetch, PublicationId, Reject, StateSize, WorkCounts};
 
 use super::{Effect, Reply, Shard};
 use crate::store::{Made, PushedGradient, SliceValues};
@@ -51,7 +51,7 @@ pub(super) struct Publications {
     /// The number of each worker's latest upload, and the upload itself until it is assigned.
     uploads: BTreeMap<WorkerId, (u64, Option<Upload>)>,
     /// The fetches that wait for the run to start, at most one per stream.
-    fetches: BTreeMap<SessionId, WorkerId>,
+    fetches: BTreeMap<SessionId, (WorkerId, Fetch)>,
 }
 
 impl Publications {
@@ -62,7 +62,7 @@ impl Publications {
     /// Drops the upload and the fetch of a worker's earlier incarnation.
     pub(super) fn forget(&mut self, worker: WorkerId) {
         self.uploads.remove(&worker);
-        self.fetches.retain(|_, of| *of != worker);
+        self.fetches.retain(|_, (of, _)| *of != worker);
     }
 
     /// Drops the fetch of a stream that has ended.
@@ -145,8 +145,14 @@ impl<B: PushedGradient> Shard<B> {
         }
     }
 
-    pub(super) fn fetch(&mut self, session: SessionId, worker: WorkerId, out: &mut Vec<Effect>) {
-        self.publications.fetches.insert(session, worker);
+    pub(super) fn fetch(
+        &mut self,
+        session: SessionId,
+        worker: WorkerId,
+        wanted: Fetch,
+        out: &mut Vec<Effect>,
+    ) {
+        self.publications.fetches.insert(session, (worker, wanted));
         self.answer_fetches(out);
     }
 
@@ -154,10 +160,11 @@ impl<B: PushedGradient> Shard<B> {
         if !self.started {
             return;
         }
-        for session in std::mem::take(&mut self.publications.fetches).into_keys() {
+        for (session, (_, wanted)) in std::mem::take(&mut self.publications.fetches) {
             let Publications { last: publication, ref state, .. } = self.publications;
-            let reply = Reply::Fetched { publication, slices: self.store.values(), state: state.clone() };
-            out.push(Effect::Reply { session, reply });
+            let slices = if wanted.parameters { self.store.values() } else { Vec::new() };
+            let state = if wanted.state { state.clone() } else { ScriptState::default() };
+            out.push(Effect::Reply { session, reply: Reply::Fetched { publication, slices, state } });
         }
     }
 }

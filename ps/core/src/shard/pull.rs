@@ -23,7 +23,7 @@ impl<B: PushedGradient> Shard<B> {
         pull: Pull,
         out: &mut Vec<Effect>,
     ) -> Result<(), Reject> {
-        for &slice in &pull.slices {
+        for &slice in pull.slices.iter().filter(|&&slice| slice != Pull::NO_SLICE) {
             self.shape.check_slice(slice, None)?;
         }
         // In an averaging run several publications may have the same version.

@@ -2,13 +2,15 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use windlass_common::plan::Plan;
+
 use super::WAITING_NOTICE_S;
 use crate::shard::event::{Effect, Reply};
 use crate::store::Snapshot;
 use crate::{SessionId, Time};
 
 /// Fewest evaluation points kept, however large the model.
-pub const SNAPSHOTS_MIN: u64 = 4;
+pub const SNAPSHOTS_MIN: u64 = 2;
 /// Most evaluation points kept; the oldest is dropped first. Each costs at most one copy of the values.
 pub const SNAPSHOTS_MAX: u64 = 256;
 /// Observers that may wait for a point at once.
@@ -20,6 +22,8 @@ pub const WAITERS_MAX: usize = 64;
 pub(crate) struct Snapshots {
     every: u64,
     most: usize,
+    /// The first point that is kept.
+    first: u64,
     kept: VecDeque<(u64, Snapshot)>,
     /// The point that the next snapshot would be kept for.
     next: u64,
@@ -37,15 +41,24 @@ struct Waiter {
 
 impl Snapshots {
     /// Keeps up to `most` evaluation points, within the limits.
-    pub(crate) fn new(every: u64, most: u64) -> Self {
+    pub(crate) fn new(plan: &Plan, most: u64) -> Self {
+        let (every, first) = (plan.training.evaluate_every, u64::from(!plan.has_snapshots()));
         let most = most.clamp(SNAPSHOTS_MIN, SNAPSHOTS_MAX) as usize;
-        Self { every, most, kept: VecDeque::new(), next: 0, waiters: BTreeMap::new(), ended: false }
+        Self {
+            every,
+            most,
+            first,
+            kept: VecDeque::new(),
+            next: first,
+            waiters: BTreeMap::new(),
+            ended: false,
+        }
     }
 
     /// Notes that the shard begins with values at this position. The points before it are gone.
     pub(crate) fn go_on_at(&mut self, position: u64) {
         self.kept.clear();
-        self.next = position / self.every;
+        self.next = (position / self.every).max(self.first);
     }
 
     /// The number of evaluation points kept.

@@ -3,11 +3,12 @@
 use windlass_common::ids::{Stage, WorkerId};
 use windlass_common::plan::Every;
 use windlass_common::wire::{CallWork, Reject, Signals};
-use windlass_worker_core::collective::{Collective, Compressor, Gathered, Reduce};
+use windlass_worker_core::collective::{Collective, Compressor, Gathered, InPlace, Reduce};
 
 use super::client::Client;
 use super::oracle::{Action, Operation, Oracle};
 use crate::audit::assert_same;
+use crate::pieces::lend;
 
 /// The index of the operation at which a script with this state continues, and each worker's residuals.
 pub(super) fn parse_state(state: &[u8]) -> (usize, Vec<&[u8]>) {
@@ -98,7 +99,19 @@ async fn perform(client: &mut Client<'_>, index: usize, operation: &Operation, c
                 work,
             };
             let (context, mut out) = (client.context(None, "averaging"), vec![7.0; elements.len()]);
-            let gathered = client.call(Collective::reduce(context, input, &mut out, compressor)).await;
+            // Workers that reduce in place and workers that do not take part in the same call.
+            let gathered = if work.is_some() && (index + place) % 3 != 0 {
+                let call = InPlace { lengths, weight: *weight, work };
+                let (call, (lent, returned)) =
+                    (Collective::reduce_in_place(context, call, compressor), lend(&pieces));
+                let gathered = client.call_while_supplying(call, lent, input.note).await;
+                out = returned.concat();
+                gathered
+            } else {
+                client.call(Collective::reduce(context, input, &mut out, compressor)).await
+            };
+            let is_finite = out.iter().all(|x| x.is_finite());
+            assert_eq!(gathered.as_ref().map(|gathered| gathered.is_finite), Ok(is_finite));
             match mean {
                 Some(mean) => assert_same(
                     &out,
@@ -106,7 +119,7 @@ async fn perform(client: &mut Client<'_>, index: usize, operation: &Operation, c
                     &format!("the mean of operation {index} on {rank} ({gathered:?})"),
                 ),
                 None => {
-                    assert!(out.iter().any(|x| !x.is_finite()), "an overflow reaches {rank}");
+                    assert!(!is_finite, "an overflow reaches {rank}");
                     client.count("script calls that overflow");
                 }
             }

@@ -11,13 +11,13 @@ use windlass_common::blob::{Blob, even_part};
 use windlass_common::ids::{ClientId, GroupId, ShardId, Stage, Step, WorkerId};
 use windlass_common::slice_map::SliceMap;
 use windlass_common::wire::{
-    self, Answer, Body, CallId, Envelope, Group, OnFinished, Question, Reject, Signals, StageInfo,
+    self, Answer, Body, CallId, Envelope, Fetch, Group, OnFinished, Question, Reject, Signals, StageInfo,
     WorkerReport,
 };
 use windlass_ps_core::SessionId;
 use windlass_ps_core::coordinator;
 use windlass_ps_core::shard::{self, Reply, Request, ScriptRequest, ScriptRequestKind, ScriptState, Upload};
-use windlass_worker_core::collective::{Collective, Context, Gathered};
+use windlass_worker_core::collective::{Collective, Context, Gathered, Piece};
 use windlass_worker_core::{self as core, AckPolicy, Work, Worker};
 
 use super::config::Config;
@@ -192,8 +192,26 @@ impl<'a> Client<'a> {
         }
     }
 
-    pub(super) async fn call(&mut self, mut call: Collective<'_>) -> Result<Gathered, Reject> {
+    pub(super) async fn call(&mut self, call: Collective<'_>) -> Result<Gathered, Reject> {
+        self.call_while_supplying(call, Vec::new(), &[]).await
+    }
+
+    /// Gives an in-place reduce one piece per incoming message or when nothing is in flight, and then its note.
+    pub(super) async fn call_while_supplying(
+        &mut self,
+        mut call: Collective<'_>,
+        pieces: Vec<Piece>,
+        note: &[u8],
+    ) -> Result<Gathered, Reject> {
+        let mut pieces = pieces.into_iter();
         while !call.is_done() {
+            if !call.is_supplied() {
+                let supplied = match pieces.next() {
+                    Some(piece) => call.supply(piece),
+                    None => call.supply_note(note.to_vec()),
+                };
+                supplied.expect("the input is as announced");
+            }
             for (shard, &session) in (0..).map(ShardId).zip(&self.calls) {
                 while let Some((chunk, payload)) = call.next_chunk(shard, u32::MAX) {
                     self.request(
@@ -202,6 +220,12 @@ impl<'a> Client<'a> {
                         ScriptRequestKind::Chunk(Box::new(chunk), payload[..].into()),
                     );
                 }
+            }
+            if !call.is_supplied() {
+                if !(0..self.calls.len() as u32).any(|shard| call.has_in_flight(ShardId(shard))) {
+                    continue;
+                }
+                self.count("script chunks sent early");
             }
             match self.receive().await {
                 (_, Some(shard)) => call.resend(shard),
@@ -283,7 +307,9 @@ impl<'a> Client<'a> {
         let Reply::Uploaded { counts } = self.ask_shards(upload).await.remove(0) else {
             panic!("an upload is rejected")
         };
-        let answer = self.ask(Question::Publish { upload: number, has_state: state.is_some(), counts }).await;
+        let answer = self
+            .ask(Question::Publish { upload: number, has_state: state.is_some(), counts, upload_us: 0 })
+            .await;
         assert_eq!(answer, Ok(Answer::Published));
         self.core.invalidate();
         self.count("script publications");
@@ -291,7 +317,12 @@ impl<'a> Client<'a> {
 
     pub(super) async fn fetch(&mut self) -> (Vec<f32>, Vec<u8>) {
         let (mut values, mut bytes) = (vec![0.0; self.config.tensors().iter().sum()], Vec::new());
-        for (shard, reply) in self.ask_shards(|_, _| ScriptRequestKind::Fetch).await.into_iter().enumerate() {
+        for (shard, reply) in self
+            .ask_shards(|_, _| ScriptRequestKind::Fetch(Fetch { parameters: true, state: true }))
+            .await
+            .into_iter()
+            .enumerate()
+        {
             let Reply::Fetched { slices, state, .. } = reply else {
                 panic!("a fetch is answered with {reply:?}")
             };

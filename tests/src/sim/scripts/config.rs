@@ -125,6 +125,7 @@ fn plan(seed: u64, rng: &mut Rng, workers: u32) -> Plan {
         optimizer: "sgd".parse().expect("it is an optimizer"),
         schedule: constant(1.0),
         checkpoints: Checkpoints {
+            adaptive: false,
             every: pick(rng, &[Every::Never, Every::Seconds(1), steps, steps, steps]),
             keep: 2,
         },

@@ -313,7 +313,7 @@ impl<'a> World<'a> {
         let shard::Event::Script(request) = &event else {
             return self.send(Channel::Up(session), Happening::ToShard(shard, event));
         };
-        let is_fetch = matches!(request.kind, shard::ScriptRequestKind::Fetch);
+        let is_fetch = matches!(request.kind, shard::ScriptRequestKind::Fetch(_));
         if !is_fetch && self.rng.below(1000) < self.config.duplicates {
             self.count("script duplicates");
             self.later(200_000, Happening::ToShard(shard, shard::Event::Script(request.clone())));

@@ -22,6 +22,8 @@ pub struct Compressor {
     next_lengths: Vec<usize>,
     sum: Vec<f32>,
     next_residual: Vec<f32>,
+    /// Whether the residual belongs to those tensors.
+    has_residual: bool,
     chosen: Vec<Chosen>,
     scratch: Scratch,
 }
@@ -40,6 +42,7 @@ impl Compressor {
             next_lengths,
             sum,
             next_residual,
+            has_residual: false,
             chosen,
             scratch,
         }
@@ -69,33 +72,40 @@ impl Compressor {
         Ok(())
     }
 
-    /// Prepares the encoding of these tensors. Returns whether they are finite.
-    pub(super) fn prepare(&mut self, pieces: &[&[f32]]) -> bool {
-        let is_biased = self.codec.is_biased();
-        self.next_lengths = pieces.iter().map(|piece| piece.len()).collect();
-        if is_biased {
-            self.sum.clear();
-            pieces.iter().for_each(|piece| self.sum.extend_from_slice(piece));
-            if self.lengths == self.next_lengths {
-                self.sum.iter_mut().zip(&self.residual).for_each(|(sum, residual)| *sum += residual);
-            }
-            self.next_residual.resize(self.sum.len(), 0.0);
-        }
+    /// Begins a call with tensors of these lengths.
+    pub(super) fn begin(&mut self, lengths: &[usize]) {
+        (self.next_lengths, self.has_residual) = (lengths.to_vec(), self.lengths == lengths);
         self.chosen.clear();
-        let mut start = 0;
-        for (variable, &piece) in (0..).zip(pieces) {
-            let tensor = if is_biased { &self.sum[start..start + piece.len()] } else { piece };
-            // Without an early exit the loop is vectorized.
-            if !tensor.iter().fold(true, |is_finite, element| is_finite & element.is_finite()) {
-                return false;
-            }
-            let purpose = Purpose::PushRounding { source: self.worker.0, variable, step: self.calls };
-            self.chosen.push(match tensor {
-                [] => Chosen::F32,
-                _ => self.codec.prepare(tensor, self.seed, purpose, &mut self.scratch),
-            });
-            start += piece.len();
+        if self.codec.is_biased() {
+            let total = lengths.iter().sum();
+            self.sum.clear();
+            self.sum.reserve_exact(total);
+            self.next_residual.resize(total, 0.0);
         }
+    }
+
+    /// Prepares the encoding of the call's next tensor. Returns whether it is finite.
+    pub(super) fn prepare(&mut self, piece: &[f32]) -> bool {
+        let mut tensor = piece;
+        if self.codec.is_biased() {
+            let start = self.sum.len();
+            match self.has_residual {
+                true => {
+                    self.sum.extend(tensor.iter().zip(&self.residual[start..]).map(|(own, left)| own + left))
+                }
+                false => self.sum.extend_from_slice(tensor),
+            }
+            tensor = &self.sum[start..];
+        }
+        if !is_finite(tensor) {
+            return false;
+        }
+        let variable = self.chosen.len() as u32;
+        let purpose = Purpose::PushRounding { source: self.worker.0, variable, step: self.calls };
+        self.chosen.push(match tensor {
+            [] => Chosen::F32,
+            _ => self.codec.prepare(tensor, self.seed, purpose, &mut self.scratch),
+        });
         true
     }
 
@@ -121,6 +131,12 @@ impl Compressor {
             std::mem::swap(&mut self.lengths, &mut self.next_lengths);
         }
     }
+}
+
+/// Whether no element is NaN or infinite.
+pub(super) fn is_finite(elements: &[f32]) -> bool {
+    // Without an early exit the loop is vectorized.
+    elements.iter().fold(true, |is_finite, element| is_finite & element.is_finite())
 }
 
 fn parse(bytes: &[u8]) -> Option<(u64, Vec<usize>, Vec<f32>)> {

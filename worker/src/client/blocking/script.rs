@@ -72,7 +72,7 @@ impl BlockingClient {
     ///
     /// # Errors
     /// As there.
-    pub fn publish(&mut self, values: &[f32], state: Option<&[u8]>) -> Result<(), ClientError> {
+    pub fn publish(&mut self, values: &[&[f32]], state: Option<&[&[u8]]>) -> Result<(), ClientError> {
         let inner = here(&mut self.place, &self.driver)?;
         self.driver.drive(inner.interrupted.or(inner.client.publish(values, state)))
     }
@@ -81,9 +81,17 @@ impl BlockingClient {
     ///
     /// # Errors
     /// As there.
-    pub fn fetch(&mut self, values: &mut [f32]) -> Result<Vec<u8>, ClientError> {
+    pub fn fetch(&mut self, values: Option<&mut [f32]>, with_state: bool) -> Result<Vec<u8>, ClientError> {
         let inner = here(&mut self.place, &self.driver)?;
-        self.driver.drive(inner.interrupted.or(inner.client.fetch(values)))
+        self.driver.drive(inner.interrupted.or(inner.client.fetch(values, with_state)))
+    }
+
+    /// As [`Client::forget_pull`](crate::client::Client::forget_pull).
+    ///
+    /// # Errors
+    /// If the client can no longer be used.
+    pub fn forget_pull(&mut self) -> Result<(), ClientError> {
+        self.client().map(|client| client.forget_pull())
     }
 
     /// As [`Client::finish_training`](crate::client::Client::finish_training).

@@ -1,13 +1,14 @@
-//! Estimates the peak memory of a run's processes, for a scheduler's memory limits.
+//! Estimates the memory of a run's processes.
 
 use std::fmt;
 
 use windlass_common::codec::Codec;
 use windlass_common::exit::Exit;
 use windlass_common::ids::ShardId;
-use windlass_common::plan::{Every, Mode, Plan};
+use windlass_common::plan::{Every, Mode, Plan, Share};
 use windlass_ps::{SNAPSHOT_BYTES, SNAPSHOTS_MAX, SNAPSHOTS_MIN};
 
+use super::ModelSpec;
 use crate::error::{OrExit, Outcome};
 use crate::ui::format::bytes;
 
@@ -35,7 +36,7 @@ impl Memory {
     ///
     /// # Errors
     /// If the plan's model cannot be placed.
-    pub(crate) fn of(plan: &Plan, (train, test): (u64, u64)) -> Outcome<Self> {
+    pub(crate) fn of(plan: &Plan, script: Option<&ModelSpec>, (train, test): (u64, u64)) -> Outcome<Self> {
         let placement = plan.placement().or_exit(Exit::Usage)?;
         let (mut on_servers, cluster) = (vec![0; plan.cluster.servers as usize], &plan.cluster);
         for shard in (0..placement.shards()).map(ShardId) {
@@ -45,11 +46,58 @@ impl Memory {
         let model = 4 * plan.layout().or_exit(Exit::Usage)?.total();
         let workers = u64::from(cluster.workers_max());
         let copies = 1 + u64::from(cluster.replicas);
+        let server = match script.filter(|_| plan.is_averaging()) {
+            // The parameters are replaced by a publication, which also holds the optimizer's state.
+            Some(script) => {
+                let saved = script.host_bytes.saved / u64::from(cluster.shard_servers());
+                (share * (2 + snapshots(plan, model))).saturating_add(saved)
+            }
+            None => copies * share * on_server(plan, model),
+        };
+        let worker = match plan.training.share {
+            Some(_) => MemoryFloor::of(plan, script)?.worker,
+            None => model * on_worker(plan),
+        };
         Ok(Self {
-            server: PROGRAM + CONNECTION * workers + copies * share * on_server(plan, model),
-            worker: PROGRAM + CONNECTION * u64::from(cluster.servers) + train + model * on_worker(plan),
+            server: (PROGRAM + CONNECTION * workers).saturating_add(server),
+            worker: (PROGRAM + CONNECTION * u64::from(cluster.servers) + train).saturating_add(worker),
             launcher: PROGRAM + train + test + 3 * model,
             knows_data: train > 0,
+        })
+    }
+}
+
+/// The memory that each process of a run is certain to need, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MemoryFloor {
+    pub(crate) server: u64,
+    pub(crate) worker: u64,
+}
+
+impl MemoryFloor {
+    /// # Errors
+    /// If the plan's model is invalid.
+    pub(crate) fn of(plan: &Plan, script: Option<&ModelSpec>) -> Outcome<Self> {
+        let model = 4 * plan.layout().or_exit(Exit::Usage)?.total();
+        let (cluster, state) = (&plan.cluster, plan.optimizer.state_vectors() as u64);
+        let stored = (1 + state) * u64::from(1 + cluster.replicas);
+        // Besides what they store, the servers hold a publication or the pushes of one step.
+        let copies = match plan.mode {
+            _ if plan.is_averaging() => 2,
+            Mode::Sync { backup } => stored + u64::from(cluster.workers - backup),
+            _ => stored + 1,
+        };
+        let buffers = match plan.training.share {
+            Some(Share::Average) => 0,
+            Some(Share::Updates) => 2,
+            Some(Share::Gradients) | None => 1,
+        };
+        let host = script.map(|script| script.host_bytes).unwrap_or_default();
+        let saved =
+            if plan.is_averaging() && plan.checkpoints.every != Every::Never { host.saved } else { 0 };
+        Ok(Self {
+            server: (copies * model).saturating_add(saved) / u64::from(cluster.servers),
+            worker: (buffers * model).saturating_add(host.now).saturating_add(host.added),
         })
     }
 }
@@ -73,9 +121,14 @@ fn on_server(plan: &Plan, model: u64) -> u64 {
         Mode::Async { .. } | Mode::Ssp { .. } => workers + 2,
     };
     let pulls = if let Codec::TopK { .. } | Codec::Int4 = plan.codecs.pull { 3 } else { 0 };
+    parameters + residuals + pushes + pulls + snapshots(plan, model)
+}
+
+/// How many evaluation points a server may hold.
+fn snapshots(plan: &Plan, model: u64) -> u64 {
     let room = (SNAPSHOT_BYTES / model.max(1)).clamp(SNAPSHOTS_MIN, SNAPSHOTS_MAX);
-    let evaluations = (plan.goal().total() / plan.training.evaluate_every.max(1) + 1).min(room);
-    parameters + residuals + pushes + pulls + evaluations
+    let points = (plan.goal().total() / plan.training.evaluate_every.max(1)).saturating_add(1);
+    if plan.has_snapshots() { points.min(room) } else { 0 }
 }
 
 /// How many times a worker may hold the model.
@@ -123,7 +176,7 @@ mod tests {
     #[test]
     fn optimizer_state_and_checkpoints_add_memory() {
         let plan = plan_of_model("2nn", 2, 1);
-        let of = |plan: &Plan| Memory::of(plan, (47 << 20, 8 << 20)).unwrap();
+        let of = |plan: &Plan| Memory::of(plan, None, (47 << 20, 8 << 20)).unwrap();
         let usual = of(&plan);
         let share = 4 * 199_210 / 2;
         let more = |change: &dyn Fn(&mut Plan)| {
@@ -140,7 +193,7 @@ mod tests {
             "the state is copied with the parameters"
         );
         assert!(usual.worker > 47 << 20);
-        let unknown = Memory::of(&plan, (0, 0)).unwrap().to_string();
+        let unknown = Memory::of(&plan, None, (0, 0)).unwrap().to_string();
         assert!(unknown.contains(" and its data for each worker"), "{unknown}");
     }
 }

@@ -1,7 +1,5 @@
 //! Writes the plan of a run and the placement of its model.
 
-mod memory;
-
 use std::fmt::Write as _;
 use std::fs::File;
 use std::io::{ErrorKind, Write as _};
@@ -12,12 +10,11 @@ use windlass_common::ids::ShardId;
 use windlass_common::plan::{Partition, Plan, Scale};
 
 use crate::args::{Given, PlanFlags};
-use crate::config::{Planned, RunConfig};
+use crate::config::{Memory, Planned, RunConfig};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::script;
 use crate::launcher::signals::Interrupts;
 use crate::ui::format::{counted, grouped};
-use memory::Memory;
 
 /// Runs `windlass plan`, which checks the flags as `windlass train` does.
 pub(super) async fn run(flags: &PlanFlags, given: Given) -> Outcome<()> {
@@ -56,7 +53,7 @@ pub(super) async fn run(flags: &PlanFlags, given: Given) -> Outcome<()> {
         );
     }
     let data = scorer.as_ref().map(|scorer| (scorer.train().bytes(), scorer.test().bytes()));
-    let _ = writeln!(table, "\n{}", Memory::of(&plan, data.unwrap_or_default())?);
+    let _ = writeln!(table, "\n{}", Memory::of(&plan, model_spec.as_ref(), data.unwrap_or_default())?);
     if flags.table {
         return crate::ui::print(&table);
     }

@@ -1,0 +1,84 @@
+"""Memory and timeouts of scripts whose models are large or slow to load."""
+
+import re
+import sys
+
+import pytest
+from workspace import requires
+
+on_linux = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+
+# Loads for longer than the timeouts of the run. Worker 1 is killed once, and then loads again.
+SLOW_TO_LOAD = """
+import os, pathlib, signal, time, numpy as np, windlass
+time.sleep({seconds})
+run = windlass.join({{"w": np.zeros(2)}})
+(w,) = run.arrays()
+for step in range(6):
+    if windlass.rank() == 1 and step == 3 and not pathlib.Path("killed").exists():
+        pathlib.Path("killed").touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+    (w,) = run.share([w + 1], examples=1)
+run.finish()
+"""
+
+# Prints how many copies of the model the worker has held, and how many the servers have held together.
+MEASURED = """
+import os, pathlib, re, torch, windlass, windlass.torch
+
+def peak(pid):
+    return 1024 * int(re.search(r"VmHWM:\\s+(\\d+)", pathlib.Path(f"/proc/{{pid}}/status").read_text())[1])
+
+def train(width, joins):
+    model = torch.nn.Sequential(*(torch.nn.Linear(width, width) for _ in range(40)))
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    if joins:
+        windlass.torch.join(model, optimizer, share="{share}")
+    for step in range(4):
+        optimizer.zero_grad()
+        model(torch.randn(2, width)).square().mean().backward()
+        optimizer.step()
+    if joins:
+        windlass.torch.finish(model)
+
+train(4, joins=False)
+before, size = peak("self"), 4 * 40e6
+train(1000, joins=True)
+siblings = [pid for file in pathlib.Path(f"/proc/{{os.getppid()}}/task").glob("*/children")
+            for pid in file.read_text().split()]
+servers = [pid for pid in siblings if pathlib.Path(f"/proc/{{pid}}/comm").read_text() == "windlass-ps\\n"]
+print("copies", (peak("self") - before) / size, sum(map(peak, servers)) / size)
+"""
+
+
+def test_a_script_may_load_for_longer_than_the_timeouts(workspace):
+    flags = "--workers 2 --join-timeout 6 --rejoin-timeout 6"
+    workspace.train(SLOW_TO_LOAD.format(seconds="9 * windlass.rank()"), flags)
+    assert (workspace.path / "killed").exists()
+
+
+def test_a_script_that_never_finishes_loading_meets_the_stall_timeout(workspace):
+    flags = "--workers 2 --join-timeout 6 --stall-timeout 8"
+    done = workspace.train(SLOW_TO_LOAD.format(seconds="1000 * windlass.rank()"), flags, code=5)
+    assert "worker 1 did not load its data within 8 s" in done.stderr
+
+
+@on_linux
+@requires("torch")
+@pytest.mark.parametrize(("share", "of_worker", "of_servers"), [("average", 4.6, 4.9), ("gradients", 3.6, 9)])
+def test_memory_is_a_few_copies_of_the_model(workspace, share, of_worker, of_servers):
+    workspace.train(MEASURED.format(share=share), "--workers 2")
+    worker, servers = map(float, re.search(r"copies (\S+) (\S+)", workspace.log(0)).groups())
+    assert 2 < worker < of_worker
+    assert 1 < servers < of_servers
+
+
+@on_linux
+def test_a_run_that_cannot_fit_is_rejected_at_the_start(workspace):
+    (workspace.path / "data.csv").write_text(
+        "x,label\n" + "".join(f"{row},{row % 2}\n" for row in range(40_000))
+    )
+    # Each worker would hold 6.4 GB.
+    flags = "--data data.csv --model mlp:1-40000-40000-2 --mode async --servers 4 --workers 500".split()
+    stderr = workspace.run("windlass", "train", *flags, code=6).stderr
+    assert re.search(r"needs at least .* of memory on this node \(4 servers of .* 500 workers of", stderr)

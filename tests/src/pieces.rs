@@ -1,0 +1,47 @@
+//! Lends tensors to an in-place reduce, and collects what it has written into them.
+
+use std::sync::mpsc::{self, Receiver, Sender};
+
+use windlass_worker_core::collective::Piece;
+
+/// A tensor that returns to its lender when the call drops it.
+struct Lent {
+    index: usize,
+    elements: Vec<f32>,
+    lender: Sender<(usize, Vec<f32>)>,
+}
+
+impl AsMut<[f32]> for Lent {
+    fn as_mut(&mut self) -> &mut [f32] {
+        &mut self.elements
+    }
+}
+
+impl Drop for Lent {
+    fn drop(&mut self) {
+        // The lender is gone if its call has failed.
+        let _ = self.lender.send((self.index, std::mem::take(&mut self.elements)));
+    }
+}
+
+/// The tensors that calls have released.
+#[derive(Debug)]
+pub struct Returned(Receiver<(usize, Vec<f32>)>);
+
+impl Returned {
+    /// Their elements, end to end and in the order in which they were lent.
+    pub fn concat(self) -> Vec<f32> {
+        let mut tensors = Vec::from_iter(self.0.try_iter());
+        tensors.sort_by_key(|&(index, _)| index);
+        tensors.into_iter().flat_map(|(_, elements)| elements).collect()
+    }
+}
+
+/// Copies tensors into pieces that a call can own.
+pub fn lend(tensors: &[&[f32]]) -> (Vec<Piece>, Returned) {
+    let (lender, returned) = mpsc::channel();
+    let piece = |(index, tensor): (usize, &&[f32])| -> Piece {
+        Box::new(Lent { index, elements: tensor.to_vec(), lender: lender.clone() })
+    };
+    (tensors.iter().enumerate().map(piece).collect(), Returned(returned))
+}

@@ -1,0 +1,177 @@
+//! Reads the chunks of a reduce from the caller's buffers, and writes their means back.
+
+use std::fmt;
+
+use windlass_common::blob::bytes_of_floats;
+use windlass_common::codec::Codec;
+use windlass_common::wire::{CallWork, Segment};
+
+use super::compressor::{Compressor, is_finite};
+use super::cutting::Span;
+
+/// One tensor of an in-place reduce. The call owns it, and overwrites it with the mean.
+pub type Piece = Box<dyn AsMut<[f32]> + Send>;
+
+/// Where the elements come from, and where their mean goes.
+pub(super) enum Buffers<'a> {
+    Separate {
+        pieces: &'a [&'a [f32]],
+        out: &'a mut [f32],
+    },
+    /// The pieces that have been supplied so far. A chunk is never sent after its mean has overwritten it.
+    InPlace(Vec<Piece>),
+}
+
+impl Buffers<'_> {
+    fn supplied(&self) -> usize {
+        match self {
+            Self::Separate { pieces, .. } => pieces.len(),
+            Self::InPlace(pieces) => pieces.len(),
+        }
+    }
+
+    fn input(&mut self, piece: usize) -> &[f32] {
+        match self {
+            Self::Separate { pieces, .. } => pieces[piece],
+            Self::InPlace(pieces) => (*pieces[piece]).as_mut(),
+        }
+    }
+
+    fn output(&mut self, span: &Span) -> &mut [f32] {
+        match self {
+            Self::Separate { out, .. } => &mut out[span.flat()],
+            Self::InPlace(pieces) => &mut (*pieces[span.piece]).as_mut()[span.range.clone()],
+        }
+    }
+}
+
+impl fmt::Debug for Buffers<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Buffers({} pieces)", self.supplied())
+    }
+}
+
+/// The elements of a reduce.
+#[derive(Debug)]
+pub(super) struct Elements<'a> {
+    buffers: Buffers<'a>,
+    lengths: Vec<usize>,
+    /// The spans of each chunk.
+    chunks: Vec<Vec<Span>>,
+    /// `None` if the call is exact.
+    compressor: Option<&'a mut Compressor>,
+    pub(super) weight: f64,
+    pub(super) work: Option<CallWork>,
+    /// Whether a codec can encode this member's pieces so far, and whether every chunk so far has had a mean.
+    pub(super) is_finite: bool,
+    are_all_finite: bool,
+    is_mean_finite: bool,
+}
+
+impl<'a> Elements<'a> {
+    pub(super) fn new(
+        buffers: Buffers<'a>,
+        (lengths, chunks): (Vec<usize>, Vec<Vec<Span>>),
+        (weight, work): (f64, Option<CallWork>),
+        mut compressor: Option<&'a mut Compressor>,
+    ) -> Self {
+        compressor.iter_mut().for_each(|compressor| compressor.begin(&lengths));
+        let (is_finite, are_all_finite, is_mean_finite) = (true, true, true);
+        let mut elements = Self {
+            buffers,
+            lengths,
+            chunks,
+            compressor,
+            weight,
+            work,
+            is_finite,
+            are_all_finite,
+            is_mean_finite,
+        };
+        (0..elements.buffers.supplied()).for_each(|piece| elements.prepare(piece));
+        elements
+    }
+
+    /// Takes the next piece of an in-place reduce.
+    pub(super) fn supply(&mut self, mut piece: Piece) -> Result<(), String> {
+        let (index, found) = (self.buffers.supplied(), (*piece).as_mut().len());
+        match &mut self.buffers {
+            Buffers::InPlace(pieces) if self.lengths.get(index) == Some(&found) => pieces.push(piece),
+            _ => return Err(format!("the call has no tensor {index} of {found} elements")),
+        }
+        self.prepare(index);
+        Ok(())
+    }
+
+    fn prepare(&mut self, piece: usize) {
+        if let Some(compressor) = self.compressor.as_mut().filter(|_| self.weight > 0.0 && self.is_finite) {
+            self.is_finite = compressor.prepare(self.buffers.input(piece));
+        }
+    }
+
+    /// Whether all pieces have been supplied.
+    pub(super) fn is_complete(&self) -> bool {
+        self.buffers.supplied() == self.lengths.len()
+    }
+
+    /// Whether the pieces of this chunk have been supplied.
+    pub(super) fn has(&self, index: u32) -> bool {
+        self.chunks[index as usize].last().is_none_or(|span| span.piece < self.buffers.supplied())
+    }
+
+    /// Appends the encoding of a chunk, and returns its segments. `more` bytes are to follow.
+    pub(super) fn encode(&mut self, index: u32, payload: &mut Vec<u8>, more: usize) -> Vec<Segment> {
+        let (spans, buffers) = (&self.chunks[index as usize], &mut self.buffers);
+        let has_elements = self.weight > 0.0 && self.is_finite;
+        let Some(compressor) = &mut self.compressor else {
+            // Members may split the same elements into different pieces, so an exact chunk is one segment.
+            let elements: usize = spans.iter().map(|span| span.range.len()).sum();
+            if has_elements {
+                payload.reserve(4 * elements + more);
+                for span in spans {
+                    payload
+                        .extend_from_slice(bytes_of_floats(&buffers.input(span.piece)[span.range.clone()]));
+                }
+            }
+            let segment = Segment { elements: elements as u32, bytes: payload.len() as u32 };
+            return Vec::from_iter((elements > 0).then_some(segment));
+        };
+        let segment = |span: &Span| {
+            let before = payload.len();
+            if has_elements {
+                compressor.encode(span, buffers.input(span.piece), payload);
+            }
+            Segment { elements: span.range.len() as u32, bytes: (payload.len() - before) as u32 }
+        };
+        spans.iter().map(segment).collect()
+    }
+
+    /// Writes the mean of a chunk. There is none if a contribution was not finite.
+    pub(super) fn decode(&mut self, index: u32, mean: Option<&[u8]>, codec: Codec) -> Result<(), String> {
+        let Some(mut bytes) = mean else {
+            self.are_all_finite = false;
+            return Ok(());
+        };
+        for span in &self.chunks[index as usize] {
+            let out = self.buffers.output(span);
+            let split = bytes.split_at_checked(codec.bytes_max(out.len() as u64) as usize);
+            let (own, rest) = split.ok_or_else(|| format!("the mean of chunk {index} is too short"))?;
+            codec.decode(own, out).map_err(|error| error.to_string())?;
+            self.is_mean_finite &= is_finite(out);
+            bytes = rest;
+        }
+        Ok(())
+    }
+
+    /// Ends the call, and returns whether its mean is finite.
+    pub(super) fn finish(mut self) -> bool {
+        if !self.are_all_finite {
+            // Which chunks have a mean depends on when they were sent, so none of them counts.
+            self.chunks.iter().flatten().for_each(|span| self.buffers.output(span).fill(f32::NAN));
+        }
+        if let Some(compressor) = self.compressor {
+            compressor.finish(self.are_all_finite && self.weight > 0.0);
+        }
+        self.are_all_finite && self.is_mean_finite
+    }
+}
