@@ -380,6 +380,11 @@ impl Client {
         self.call(py, |joined| joined.client.result(values).map(step))
     }
 
+    /// How long an interrupted run may take for its final checkpoint.
+    fn final_checkpoint_seconds(&self) -> u64 {
+        self.plan.final_checkpoint_timeout_s()
+    }
+
     /// As `result`, without the parameters.
     fn wait_for_all(&self, py: Python<'_>) -> PyResult<()> {
         self.call(py, |joined| joined.client.wait_for_all())

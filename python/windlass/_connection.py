@@ -12,9 +12,6 @@ from ._launcher import Launcher
 from ._variables import Variables
 from ._windlass import Client, RolledBack, RunEnded, WindlassError
 
-# How long a worker that has received SIGTERM keeps training, so that the run can save a final checkpoint.
-_SIGTERM_SECONDS = 10
-
 
 class ServerOptimizer(NamedTuple):
     """An optimizer for the servers to run."""
@@ -96,14 +93,14 @@ class Connection:
 
     def _delay_sigterm(self) -> None:
         """A scheduler signals all processes at once, but a checkpoint needs one more step of every worker."""
-        process = os.getpid()
+        process, seconds = os.getpid(), self.client.final_checkpoint_seconds()
 
         def on_sigterm(*_: Any) -> None:
             is_repeated, self._is_terminated = self._is_terminated, True
             if is_repeated or self._has_run_ended or os.getpid() != process:
                 signal.signal(signal.SIGTERM, signal.SIG_DFL)
                 signal.raise_signal(signal.SIGTERM)
-            timer = threading.Timer(_SIGTERM_SECONDS, _exit_as_terminated)
+            timer = threading.Timer(seconds, _exit_as_terminated)
             timer.daemon = True
             timer.start()
 

@@ -4,6 +4,6 @@ import ctypes
 
 
 def trim() -> None:
-    """Releases the gaps that freed tensors have left in the heap. Only glibc retains them, and can do this."""
+    """Releases the gaps that freed tensors have left in the heap. This needs glibc."""
     if (malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
         malloc_trim(ctypes.c_size_t(0))

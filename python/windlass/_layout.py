@@ -44,4 +44,5 @@ class FlatLayout:
 def flatten(array: NDArray[Any]) -> Flat:
     """Returns an array as the servers store it, without a copy if possible."""
     dtype = np.complex64 if array.dtype.kind == "c" else np.float32
-    return np.ascontiguousarray(array, dtype).reshape(-1).view(np.float32)
+    # Tensors that are mapped from a safetensors file may be misaligned.
+    return np.require(array, dtype, ["C", "A", "E"]).reshape(-1).view(np.float32)

@@ -63,6 +63,24 @@ def test_a_script_that_never_finishes_loading_meets_the_stall_timeout(workspace)
     assert "worker 1 did not load its data within 8 s" in done.stderr
 
 
+@requires("torch")
+@pytest.mark.parametrize("mode", ["sync", "diloco"])
+def test_parameters_may_be_misaligned_as_those_mapped_from_a_file_are(workspace, mode):
+    script = """
+    import torch, windlass.torch
+    model = torch.nn.Linear(2, 1, bias=False)
+    model.weight.data = torch.frombuffer(bytearray(9), dtype=torch.float32, offset=1).view(1, 2)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1)
+    windlass.torch.join(model, optimizer)
+    model.load_state_dict({"weight": torch.ones(1, 2)})
+    model(torch.zeros(2)).backward()
+    optimizer.step()
+    windlass.torch.finish(model)
+    """
+    workspace.train(script, f"--workers 1 --mode {mode}")
+    assert workspace.model()["weight"].tolist() == [[1, 1]]
+
+
 @on_linux
 @requires("torch")
 @pytest.mark.parametrize(("share", "of_worker", "of_servers"), [("average", 4.6, 4.9), ("gradients", 3.6, 9)])

@@ -124,6 +124,8 @@ pub(crate) struct ClusterFlags {
     #[arg(long, value_name = "N")]
     pub(crate) workers_max: Option<u32>,
     /// How long to wait for all servers and workers at the start
+    ///
+    /// The time in which a script loads its model and data counts toward --stall-timeout instead.
     #[arg(long, alias = "join-deadline", value_name = "TIME", default_value = "60s",
           value_parser = duration::parse_timeout)]
     pub(crate) join_timeout: u64,

@@ -53,7 +53,7 @@ impl RunConfig {
             self.adopt_initial_model(&mut plan)?;
         }
         let custom =
-            if let Workload::Executable { model, .. } = &self.workload { model.as_ref() } else { script };
+            if let Workload::Executable { model, .. } = &self.workload { model.as_deref() } else { script };
         let scorer = match custom {
             Some(model) => self.add_custom_model(&mut plan, model).map(|()| None)?,
             None => Some(Arc::new(self.add_built_in_model(&mut plan)?)),

@@ -26,7 +26,7 @@ pub(crate) enum Workload {
     /// A user's script, which declares its model when it joins.
     Script { command: Vec<OsString> },
     /// A user's worker program. Without `model`, it trains a built-in model or that of a stored plan.
-    Executable { program: PathBuf, model: Option<ModelSpec> },
+    Executable { program: PathBuf, model: Option<Box<ModelSpec>> },
 }
 
 impl Workload {
@@ -251,7 +251,7 @@ pub(super) fn workload(flags: &TrainingFlags, program: Option<&Path>) -> Outcome
         flags.custom.examples.map(|examples| ModelSpec { variables, examples, ..ModelSpec::default() });
     match program {
         _ if !flags.command.is_empty() => Ok(Workload::Script { command: flags.command.clone() }),
-        Some(program) => Ok(Workload::Executable { program: program.to_owned(), model }),
+        Some(program) => Ok(Workload::Executable { program: program.to_owned(), model: model.map(Box::new) }),
         None if model.is_some() => Err(Failure::usage("`--variable` requires `--worker-program`")),
         None => Ok(Workload::BuiltIn),
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use windlass_common::exit::Exit;
-use windlass_common::plan::Plan;
+use windlass_common::plan::{Plan, final_checkpoint_timeout_s};
 use windlass_transport::Role;
 
 use super::children::Exited;
@@ -16,7 +16,7 @@ use super::processes::Processes;
 use super::programs::Programs;
 use super::rendezvous::shared::{self, POLL_INTERVAL};
 use super::rendezvous::{Node, hostname};
-use super::script::{ScriptOptions, ScriptWorkers};
+use super::script::{Script, ScriptOptions, ScriptWorkers};
 use super::signals::Interrupts;
 use super::supervisor::until;
 use crate::config::RunConfig;
@@ -24,8 +24,8 @@ use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::run_dir::{LOGS, PLAN_FILE, read_plan};
 use crate::ui::remark;
 
-/// How long processes get to exit after SIGTERM. They wait for the coordinator, which may first save a checkpoint.
-const GRACE_PERIOD: Duration = Duration::from_secs(20);
+/// How long processes get to exit after SIGTERM, in addition to the time for the coordinator's final checkpoint.
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// How long processes get to exit on their own after a complete run.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long server 0 may take to record why the run failed.
@@ -45,7 +45,7 @@ pub(crate) async fn follow(
     interrupts: &mut Interrupts,
 ) -> Outcome<()> {
     let directory = std::path::absolute(directory).or_fail(Exit::Usage, "invalid run directory")?;
-    let mut processes = set_up(config, &directory, node, options, interrupts).await?;
+    let (mut processes, plan) = set_up(config, &directory, node, options, interrupts).await?;
     let shared = node.shares_directory().then_some(&*directory);
     let launch_id = node.rank.launch_id.as_deref();
     let result = tokio::select! {
@@ -62,7 +62,11 @@ pub(crate) async fn follow(
     if result.is_ok() {
         processes.children.wait_all(EXIT_TIMEOUT).await;
     }
-    if let Some(names) = processes.children.terminate(GRACE_PERIOD, interrupts.next()).await {
+    // Without a shared directory, only the script knows the size of the model.
+    let declared = processes.script.as_ref().map_or(0, Script::declared_parameters);
+    let checkpoint_s = plan.final_checkpoint_timeout_s().max(final_checkpoint_timeout_s(declared));
+    let grace = Duration::from_secs(checkpoint_s) + GRACE_PERIOD;
+    if let Some(names) = processes.children.terminate(grace, interrupts.next()).await {
         remark(&format!("killed {names}, which did not exit after SIGTERM"));
     }
     let Err(mut failure) = result else { return Ok(()) };
@@ -82,7 +86,7 @@ async fn set_up(
     node: &Node,
     options: &LaunchOptions,
     interrupts: &mut Interrupts,
-) -> Outcome<Processes> {
+) -> Outcome<(Processes, Plan)> {
     let programs = Programs::find(&config.workload)?;
     // Rank 0 makes the same checks. If they fail, there is no run to wait for.
     let mut plan = expected_plan(config, directory, node, interrupts).await?;
@@ -113,7 +117,7 @@ async fn set_up(
     if node.worker().is_some() {
         spec.data = config.data_path()?;
     }
-    Processes::new(spec, directory, programs, script, None, options)
+    Ok((Processes::new(spec, directory, programs, script, None, options)?, plan))
 }
 
 /// The plan as far as this rank can work it out alone.

@@ -50,6 +50,12 @@ fn read_keep<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u32, D
     })
 }
 
+/// The seconds that an interrupted run gets for its final checkpoint. That is enough to save a model with this many
+/// parameters and Adam's state at 30 MB/s.
+pub fn final_checkpoint_timeout_s(parameters: u64) -> u64 {
+    10 + parameters / 2_500_000
+}
+
 impl Default for Checkpoints {
     fn default() -> Self {
         Self { every: Every::Never, adaptive: false, keep: 2 }

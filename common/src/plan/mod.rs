@@ -14,7 +14,9 @@ mod share;
 
 use serde::{Deserialize, Serialize};
 
-pub use checkpoints::{Checkpoints, EVERY_SECONDS_MAX, Every, EveryError, KEEP_ALL, KEEP_MAX};
+pub use checkpoints::{
+    Checkpoints, EVERY_SECONDS_MAX, Every, EveryError, KEEP_ALL, KEEP_MAX, final_checkpoint_timeout_s,
+};
 pub use cluster::{Cluster, LEASE_S, STALL_DEADLINE_S};
 pub use federated::{
     CLIENTS_MAX, COHORT_MAX, Fedavg, Hosting, LocalWork, ROUNDS_MAX, Sampler, StragglerWork, Weights,
@@ -475,6 +477,11 @@ impl Plan {
                 Goal::Examples((examples as u64).max(1))
             }
         }
+    }
+
+    /// The [`final_checkpoint_timeout_s`] of this model.
+    pub fn final_checkpoint_timeout_s(&self) -> u64 {
+        final_checkpoint_timeout_s(self.model.variables.iter().map(Variable::len).sum())
     }
 
     /// Whether the servers retain the parameters at evaluation points, which begin with the initial ones.

@@ -13,7 +13,6 @@ use windlass_common::ids::{ServerId, ShardId};
 use windlass_common::plan::{Every, Plan};
 use windlass_common::wire::{Begins, Body, Envelope, HEADER_BYTES_MAX, Header, Replicas, Stop, Welcome};
 use windlass_process::{Failure, OrExit};
-use windlass_ps_core::coordinator::GRACE_S;
 use windlass_transport::{
     Connection, Endpoint, FrameError, FrameReceiver, FrameSender, Priority, Role, bytes_of,
 };
@@ -222,7 +221,7 @@ async fn lineage(server: &mut ShardServer<'_>, within: Duration) -> Result<End, 
     let end = loop {
         tokio::select! {
             () = &mut process.interrupted, if shut_down.is_some() => {
-                ending.as_mut().reset(Instant::now() + Duration::from_secs(GRACE_S));
+                ending.as_mut().reset(Instant::now() + Duration::from_secs(plan.final_checkpoint_timeout_s()));
                 if let Some(shut_down) = shut_down.take() {
                     let _ = shut_down.send(());
                 }

@@ -3,6 +3,7 @@
 import functools
 import threading
 from collections.abc import Callable, Mapping
+from typing import Any
 
 import torch
 
@@ -28,7 +29,7 @@ class EarlySending:
     def run(
         self,
         run_backward: Callable[[], None],
-        parameters: Mapping[str, torch.Tensor],
+        parameters: Mapping[str, Any],
         begin: Callable[[], Exchange],
     ) -> Exchange | None:
         """Runs a backward pass, and returns the exchange of these parameters if it has begun.

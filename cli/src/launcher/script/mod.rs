@@ -204,6 +204,11 @@ impl Script {
         });
     }
 
+    /// The number of parameters in the script's model, or 0 until it has declared one.
+    pub(super) fn declared_parameters(&self) -> u64 {
+        self.requests.declared_parameters()
+    }
+
     /// Whether the process in this role has asked to be restarted once it has exited.
     pub(super) fn wants_restart(&self, role: Role) -> bool {
         self.requests.wants_restart(role)

@@ -53,6 +53,8 @@ struct History {
     restarts: u32,
     /// The processes that have been started in this role.
     starts: u32,
+    /// The size of the model that was last declared.
+    parameters: u64,
     /// Whether the latest one has declared its model.
     has_declared: watch::Sender<bool>,
 }
@@ -74,8 +76,15 @@ impl Requests {
         (history.starts, history.has_declared) = (history.starts + 1, watch::Sender::default());
     }
 
-    pub(super) fn on_declaration(&self, role: Role) {
-        self.processes.lock().entry(role).or_default().has_declared.send_replace(true);
+    pub(super) fn on_declaration(&self, role: Role, parameters: u64) {
+        let mut processes = self.processes.lock();
+        let history = processes.entry(role).or_default();
+        history.parameters = parameters;
+        history.has_declared.send_replace(true);
+    }
+
+    pub(super) fn declared_parameters(&self) -> u64 {
+        self.processes.lock().values().map(|history| history.parameters).max().unwrap_or(0)
     }
 
     /// Resolves when the latest process in this role has declared its model, or has been replaced.

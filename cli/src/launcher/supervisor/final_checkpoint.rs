@@ -11,9 +11,6 @@ use crate::launcher::checkpoint_request::CheckpointRequest;
 use crate::launcher::children::Children;
 use crate::launcher::processes::COORDINATOR;
 
-/// How long the checkpoint may take.
-const TIMEOUT: Duration = Duration::from_secs(10);
-
 /// The state of the final checkpoint.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum FinalCheckpoint {
@@ -49,7 +46,10 @@ impl FinalCheckpoint {
             monitor.request_checkpoint().await.and_then(Result::ok)
         };
         if let Some(request) = request {
-            *self = Self::Pending(request, Instant::now() + TIMEOUT);
+            *self = Self::Pending(
+                request,
+                Instant::now() + Duration::from_secs(plan.final_checkpoint_timeout_s()),
+            );
         }
         self.is_pending()
     }
@@ -72,7 +72,7 @@ impl FinalCheckpoint {
         })
     }
 
-    pub(super) fn timeout_message() -> String {
-        format!("no final checkpoint was saved within {} s", TIMEOUT.as_secs())
+    pub(super) fn timeout_message(plan: &Plan) -> String {
+        format!("no final checkpoint was saved within {} s", plan.final_checkpoint_timeout_s())
     }
 }

@@ -218,7 +218,7 @@ impl Supervisor {
                 }
             }
             SupervisorEvent::FinalCheckpointTimeout => {
-                return Err(interrupted().with_details(vec![FinalCheckpoint::timeout_message()]));
+                return Err(interrupted().with_details(vec![FinalCheckpoint::timeout_message(&self.plan)]));
             }
             SupervisorEvent::CoordinatorExitTimeout => {
                 let seconds = COORDINATOR_EXIT_TIMEOUT.as_secs();

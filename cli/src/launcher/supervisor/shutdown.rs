@@ -27,8 +27,8 @@ use crate::run_dir::{MODEL_FILE, model_file, script_result};
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long processes get to exit after SIGTERM.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
-/// The same, when server 0 may first try to save a checkpoint.
-const GRACE_PERIOD_WITH_CHECKPOINTS: Duration = Duration::from_secs(12);
+/// The same after the timeout of a final checkpoint, when server 0 may first try to save one.
+const GRACE_PERIOD_AFTER_CHECKPOINT: Duration = Duration::from_secs(2);
 
 /// What the supervisor has learned about a run that has ended.
 pub(in crate::launcher) struct RunOutcome {
@@ -47,6 +47,8 @@ impl Supervisor {
     /// Terminates the processes that are still running.
     pub(in crate::launcher) async fn shut_down(&mut self, interrupts: &mut Interrupts) {
         let stops_at_checkpoint = self.stops_at_checkpoint();
+        let with_checkpoint =
+            Duration::from_secs(self.plan.final_checkpoint_timeout_s()) + GRACE_PERIOD_AFTER_CHECKPOINT;
         let children = &mut self.processes.children;
         if !children.is_empty() {
             self.progress.set_activity(&format!("stopping {}", children.names()));
@@ -62,12 +64,10 @@ impl Supervisor {
                 FinalCheckpoint::NotRequested if !stops_at_checkpoint => {}
                 // Server 0 can end the run cleanly only while the other processes are still there.
                 FinalCheckpoint::Pending(..) | FinalCheckpoint::NotRequested => {
-                    children
-                        .terminate_first(COORDINATOR, GRACE_PERIOD_WITH_CHECKPOINTS, interrupts.next())
-                        .await;
+                    children.terminate_first(COORDINATOR, with_checkpoint, interrupts.next()).await;
                 }
             }
-            let grace = if self.monitor.can_recover() { GRACE_PERIOD_WITH_CHECKPOINTS } else { GRACE_PERIOD };
+            let grace = if self.monitor.can_recover() { with_checkpoint } else { GRACE_PERIOD };
             if let Some(names) = children.terminate(grace, interrupts.next()).await {
                 self.progress.notice(&format!("killed {names}, which did not exit after SIGTERM"));
             }

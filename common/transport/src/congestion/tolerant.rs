@@ -6,7 +6,7 @@
 //! - Like TCP Veno (Fu and Liew 2003), it passes a loss on only if there is another sign of congestion: a queue on the
 //!   path, or more loss than chance explains.
 //! - Like Compound TCP (Tan et al. 2006), it adds a second window, which grows quickly while there is almost no queue,
-//!   and is given back as soon as there is one.
+//!   holds while the queue is short, and is given back when it is long.
 
 use std::any::Any;
 use std::sync::Arc;

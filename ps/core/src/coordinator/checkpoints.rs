@@ -18,8 +18,6 @@ use crate::{SessionId, Time};
 pub const TAKEN_WITHIN_S: u64 = 5;
 /// A checkpoint that has failed is tried again after this many seconds, unless one is asked for earlier.
 pub const AGAIN_AFTER_S: u64 = 10;
-/// A coordinator that is told to end has this many seconds to write a last checkpoint.
-pub const GRACE_S: u64 = 10;
 
 /// With an adaptive interval, checkpoints are this many times as far apart as the last one took. That keeps their
 /// cost under 5%, including the time in which the workers prepare their state, which is not measured.
@@ -227,7 +225,7 @@ impl Coordinator {
             return;
         }
         if self.checkpoints.last.is_none() {
-            self.checkpoints.last = Some((reason, now.plus_seconds(GRACE_S)));
+            self.checkpoints.last = Some((reason, now.plus_seconds(self.plan.final_checkpoint_timeout_s())));
             self.checkpoints.not_before = now;
             // A checkpoint may need pushes and residuals of every worker.
             let sessions = self.workers.values().filter_map(|worker| worker.session);
@@ -259,14 +257,14 @@ impl Coordinator {
     /// Ends a run that is shutting down if its last checkpoint is overdue or can never be completed.
     pub(super) fn give_up_ending(&mut self, now: Time, out: &mut Vec<Effect>) {
         let Some((reason, deadline)) = &self.checkpoints.last else { return };
-        let failure = &self.checkpoints.status.failure;
+        let (failure, timeout) = (&self.checkpoints.status.failure, self.plan.final_checkpoint_timeout_s());
         let reason = match self.why_checkpoint_is_impossible() {
             Some(why) => format!("{reason}; a final checkpoint cannot be saved: {why}"),
             None if now < *deadline => return,
             None if failure.is_empty() => {
-                format!("{reason}; could not save a final checkpoint within {GRACE_S} s")
+                format!("{reason}; could not save a final checkpoint within {timeout} s")
             }
-            None => format!("{reason}; could not save a final checkpoint within {GRACE_S} s: {failure}"),
+            None => format!("{reason}; could not save a final checkpoint within {timeout} s: {failure}"),
         };
         self.fail_naming_checkpoint(reason, out);
     }

@@ -32,7 +32,7 @@ use windlass_common::wire::{
 };
 
 pub use averaging::ROLLBACK_WITHIN_S;
-pub use checkpoints::{AGAIN_AFTER_S, Complete, GRACE_S, INTERVAL_PER_COST, RunState, TAKEN_WITHIN_S};
+pub use checkpoints::{AGAIN_AFTER_S, Complete, INTERVAL_PER_COST, RunState, TAKEN_WITHIN_S};
 pub use event::{Effect, Event};
 pub use replica_placement::{Copy, PLACED_AGAIN_S, SEATED_WITHIN_S};
 pub use windlass_common::records::Placed;

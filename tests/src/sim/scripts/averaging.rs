@@ -100,7 +100,7 @@ async fn perform(client: &mut Client<'_>, index: usize, operation: &Operation, c
             };
             let (context, mut out) = (client.context(None, "averaging"), vec![7.0; elements.len()]);
             // Workers that reduce in place and workers that do not take part in the same call.
-            let gathered = if work.is_some() && (index + place) % 3 != 0 {
+            let gathered = if work.is_some() && !(index + place).is_multiple_of(3) {
                 let call = InPlace { lengths, weight: *weight, work };
                 let (call, (lent, returned)) =
                     (Collective::reduce_in_place(context, call, compressor), lend(&pieces));
