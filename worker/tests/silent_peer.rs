@@ -326,6 +326,9 @@ fn of_client() -> Vec<Case> {
             let mut values = client.values();
             said(client.result(&mut values).await)
         }),
+        case(&["Client::wait_for_all"], "a shard that is mute", SHARD_SILENT, async {
+            said(joined(&play(Lives, Shard::Mute)).await.wait_for_all().await)
+        }),
         case(&["Client::drop_out"], "a coordinator that reads nothing", COORDINATOR_DEAF, async {
             let mut client = joined(&play(Lives, Shard::Mute)).await;
             loop {
@@ -400,6 +403,16 @@ fn of_blocking_client() -> Vec<Case> {
             })
             .await
         }),
+        case(&["BlockingClient::push_pull_shared"], "a receipt and nothing more", SHARD_SILENT, async {
+            blocking(play(Lives, Shard::Holds), |mut client| {
+                let mut values = client.values();
+                client.pull(&mut values)?;
+                let gradient = windlass_transport::bytes_of(std::sync::Arc::new(values.to_vec()));
+                let work = client.batch(1, 0.0);
+                client.push_pull_shared(&[gradient], (work, None), &mut values).map(drop)
+            })
+            .await
+        }),
         case(&["OverlappedPush::end"], "a receipt and nothing more", SHARD_SILENT, async {
             blocking(play(Lives, Shard::Holds), |mut client| {
                 let mut values = client.values();
@@ -414,6 +427,9 @@ fn of_blocking_client() -> Vec<Case> {
         case(&["BlockingClient::result"], "a shard that is mute", SHARD_SILENT, async {
             let result = |mut client: BlockingClient| client.result(&mut client.values()).map(drop);
             blocking(play(Lives, Shard::Mute), result).await
+        }),
+        case(&["BlockingClient::wait_for_all"], "a shard that is mute", SHARD_SILENT, async {
+            blocking(play(Lives, Shard::Mute), |mut client| client.wait_for_all()).await
         }),
         case(&["BlockingClient::drop_out"], "a coordinator that reads nothing", COORDINATOR_DEAF, async {
             blocking(play(Lives, Shard::Mute), |mut client| {

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::{
-    EVALUATE_NEVER, Fedavg, Goal, KEEP_ALL, Mode, Model, OWN_MODEL, Partition, Plan, Scale, Schema,
+    EVALUATE_AT_ENDS, EVALUATE_NEVER, Fedavg, Goal, KEEP_ALL, Mode, Model, OWN_MODEL, Partition, Plan, Scale,
+    Schema,
 };
 use windlass_worker::data::built_in::MNIST;
 use windlass_worker::data::{self, Dataset, Scaling, check_fit};
@@ -208,7 +209,7 @@ impl RunConfig {
         self.settings.optimization.evaluate_every.unwrap_or(match plan.goal() {
             _ if !needs_snapshots => EVALUATE_NEVER,
             Goal::Rounds(_) => 1,
-            Goal::Examples(_) if script.is_some_and(|script| script.examples == 0) => EVALUATE_NEVER,
+            Goal::Examples(_) if script.is_some_and(|script| script.examples == 0) => EVALUATE_AT_ENDS,
             Goal::Examples(_) => (plan.data.train_examples / self.evaluations_per_epoch).max(1),
         })
     }

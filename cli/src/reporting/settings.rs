@@ -6,7 +6,7 @@ use std::fmt::Display;
 
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{
-    Checkpoints, Clients, Cluster, Codecs, Data, EVALUATE_NEVER, Every, Fedavg, Heterogeneity, Interval,
+    Checkpoints, Clients, Cluster, Codecs, Data, EVALUATE_AT_ENDS, Every, Fedavg, Heterogeneity, Interval,
     KEEP_ALL, LEASE_S, LocalWork, LogKeeps, Membership, Mode, Model, OWN_MODEL, Partition, Plan,
     STALL_DEADLINE_S, Sampler, StalenessScaling, StragglerWork, Training,
 };
@@ -238,7 +238,7 @@ impl List {
         self.of(SettingKind::Derived).add(
             "evaluate-every",
             match plan.mode {
-                _ if evaluate_every > plan.goal().total() || evaluate_every == EVALUATE_NEVER => {
+                _ if evaluate_every > plan.goal().total() || evaluate_every >= EVALUATE_AT_ENDS => {
                     "only at the end".to_owned()
                 }
                 Mode::Fedavg(_) => counted(evaluate_every, "round"),

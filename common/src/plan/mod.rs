@@ -49,6 +49,8 @@ pub const FORMAT_MIN: u32 = 2;
 pub const OWN_MODEL: &str = "own";
 /// As [`Training::evaluate_every`]: only the final model is evaluated.
 pub const EVALUATE_NEVER: u64 = i64::MAX as u64;
+/// As [`Training::evaluate_every`]: only the initial and the final model are evaluated.
+pub const EVALUATE_AT_ENDS: u64 = EVALUATE_NEVER - 1;
 /// Longest text of a plan, in bytes.
 pub const TEXT_BYTES_MAX: usize = 16 << 20;
 /// Most workers of one run; every server has a connection to each.
