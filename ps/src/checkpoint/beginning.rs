@@ -68,16 +68,16 @@ pub fn begin_with(
         ..ShardState::default()
     };
     let (layout, placement) = (plan.layout()?, plan.placement()?);
+    // All elements start with the same optimizer state, so that of the longest slice serves every slice.
+    let longest = placement.slices().iter().map(|slice| slice.len).max().unwrap_or(0);
+    let fresh = State::new(&plan.optimizer, longest as usize);
     let mut files = Vec::new();
     for id in (0..placement.shards()).map(ShardId) {
-        let slices = placement.of_shard(id);
-        let fresh: Vec<State> =
-            slices.iter().map(|slice| State::new(&plan.optimizer, slice.len as usize)).collect();
-        let parts = slices.iter().zip(&fresh).map(|(slice, state)| {
+        let parts = placement.of_shard(id).iter().map(|slice| {
             let start = layout.range(slice.variable).start + slice.start as usize;
             let values = &values[start..start + slice.len as usize];
-            let states = plan.optimizer.state_names().iter().zip(&state.vectors);
-            let states = states.map(|(&name, vector)| (name, vector.as_slice()));
+            let states = plan.optimizer.state_names().iter().zip(&fresh.vectors);
+            let states = states.map(|(&name, vector)| (name, &vector[..values.len()]));
             let reference = Patch::of(plan.codecs.pull).map(|_| (REFERENCE, values));
             SlicePart {
                 variable: &layout.variables()[slice.variable.index()].name,
