@@ -32,7 +32,8 @@ def isolate() -> None:
     if os.getpid() != 1:
         flags = ["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
         os.execvp("unshare", ["unshare", *flags, sys.executable, *sys.argv])
-    _run("mount -t tmpfs none /run", "mount --bind /dev/null /etc/resolv.conf")
+    # OpenMP registers in /dev/shm by process id, which is unique only within the namespace.
+    _run("mount -t tmpfs none /run", "mount -t tmpfs none /dev/shm", "mount --bind /dev/null /etc/resolv.conf")
 
 
 def address(node: int) -> str:

@@ -11,7 +11,7 @@
 const KEPT: [(&str, &str); 2] =
     [("MALLOC_TRIM_THRESHOLD_", "67108864"), ("MALLOC_MMAP_THRESHOLD_", "131072")];
 
-/// The same for a server of collective calls, whose chunks of 512 KiB would otherwise each be fresh pages.
+/// The same for a server of collective calls, whose chunks of up to 512 KiB would otherwise each be fresh pages.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 const KEPT_WITH_CHUNKS: [(&str, &str); 2] = [KEPT[0], ("MALLOC_MMAP_THRESHOLD_", "1048576")];
 

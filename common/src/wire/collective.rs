@@ -22,7 +22,7 @@ pub const NOTE_BYTES_MAX: usize = 64 << 10;
 pub const TAG_BYTES_MAX: usize = 1024;
 /// Most chunks of one worker and group that a shard holds or has answered without an acknowledgment. This bounds
 /// a shard's memory, whatever the length of a call.
-pub const WINDOW_MAX: u32 = 64;
+pub const WINDOW_MAX: u32 = 256;
 /// Positive weights lie in this range, so that their sum is a normal f32.
 pub const WEIGHT_RANGE: std::ops::RangeInclusive<f64> = 1e-30..=1e30;
 

@@ -182,6 +182,7 @@ impl Connection {
             packets_sent: stats.path.sent_packets,
             mtu: stats.path.current_mtu,
             round_trip: stats.path.rtt,
+            round_trip_min: stats.path.min_rtt,
         }
     }
 }

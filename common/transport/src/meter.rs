@@ -28,6 +28,8 @@ pub struct Meter {
     pub mtu: u16,
     /// The round-trip time as currently estimated.
     pub round_trip: Duration,
+    /// The shortest round-trip time so far, which excludes queues.
+    pub round_trip_min: Duration,
 }
 
 /// What the streams of a connection count.

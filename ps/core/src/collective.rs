@@ -132,11 +132,14 @@ impl GroupCalls {
     /// Frees what a member no longer needs. Returns the furthest position that it has acknowledged.
     fn acknowledge(&mut self, worker: WorkerId, position: Position) -> Position {
         let furthest = self.acknowledged.entry(worker).or_default();
+        let is_new_call = position.0 > furthest.0;
         *furthest = position.max(*furthest);
         let furthest = *furthest;
         self.retained.entry(worker).or_default().retain(|retained, _| *retained >= furthest);
-        // A call that has failed on another shard leaves chunks behind here.
-        self.drop_open(|of, own| of == worker && own.chunk.call.id.sequence < furthest.0);
+        if is_new_call {
+            // A call that has failed on another shard leaves chunks behind here.
+            self.drop_open(|of, own| of == worker && own.chunk.call.id.sequence < furthest.0);
+        }
         furthest
     }
 
@@ -158,7 +161,11 @@ impl GroupCalls {
         out: &mut Vec<Effect>,
     ) -> Option<Complete> {
         // A worker that has finished has completed all its calls, so what remains of it is left over from a failed one.
-        self.drop_open(|worker, _| presence(worker) == Presence::Finished);
+        let open = self.open.get_mut(&index)?;
+        open.retain(|&worker, _| presence(worker) != Presence::Finished);
+        if open.is_empty() {
+            self.open.remove(&index);
+        }
         let verdict = self.verdict(index, self.open.get(&index)?, presence)?;
         let contributions = self.open.remove(&index)?;
         match verdict {

@@ -82,9 +82,12 @@ pub(super) struct Calls {
 
 impl Group {
     pub(super) fn new(group: wire::Group, plan: &Plan, route: Arc<Route>, watch: Arc<RunWatch>) -> Self {
-        let (chunking, next) =
-            (Chunking::new(plan.cluster.shards_per_server, route.round_trip), CallId::default());
-        let (step, streams, timeout) = Default::default();
+        let chunking = Chunking::new(plan.codecs.push, group.members.len()).with_window(
+            plan.cluster.shard_servers(),
+            plan.cluster.shards_per_server,
+            route.round_trip,
+        );
+        let (next, step, streams, timeout) = Default::default();
         Self { calls: Calls { group, route, watch, chunking, next, step, streams, timeout } }
     }
 

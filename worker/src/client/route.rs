@@ -31,7 +31,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 pub(super) struct Route {
     pub(super) envelope: Envelope,
     pub(super) codecs: Codecs,
-    /// The longest round-trip time to a server, before any transfer has filled a queue.
+    /// The round-trip time to the farthest server, without queues.
     pub(super) round_trip: Duration,
     endpoint: Endpoint,
     /// The address of each server, and the connection to it.
@@ -86,7 +86,11 @@ impl Route {
         Arc::new(Self {
             envelope: session.envelope,
             codecs: session.plan.codecs,
-            round_trip: connections.iter().map(|server| server.stats().round_trip).max().unwrap_or_default(),
+            round_trip: connections
+                .iter()
+                .map(|server| server.stats().round_trip_min)
+                .max()
+                .unwrap_or_default(),
             endpoint: endpoint.clone(),
             servers: connections.iter().filter_map(server).collect(),
             primaries: (0..session.plan.cluster.shards())

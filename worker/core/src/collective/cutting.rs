@@ -3,12 +3,23 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use windlass_common::codec::Codec;
 use windlass_common::placement::BLOCK;
-use windlass_common::wire::{CHUNK_BYTES_MAX, CHUNK_ELEMENTS_MAX, NOTE_BYTES_MAX, SEGMENTS_MAX, WINDOW_MAX};
+use windlass_common::wire::{CHUNK_ELEMENTS_MAX, NOTE_BYTES_MAX, SEGMENTS_MAX, WINDOW_MAX};
 
-/// The chunks in flight to a nearby server. These 4 MiB are half of a connection's window within a node, so other
-/// streams always have room.
-const WINDOW_MIN: u32 = 8;
+/// The elements in a usual chunk, which are 128 KiB in f32. It stays in a core's cache, and on a slow link the first
+/// result comes back early.
+const ELEMENTS: usize = 1 << 15;
+/// Headers list the members. With more than these, they would add over 1% to a usual chunk.
+const MEMBERS_MAX: usize = 64;
+/// The chunks in flight to all nearby servers together, and the least for each. A result needs every member's chunk, so
+/// with more, the connections that get ahead take bandwidth from the one that all members wait for.
+const NEAR_WINDOW: u32 = 16;
+const SERVER_WINDOW_MIN: u32 = 4;
+/// The most for one nearby server. That is up to half of a connection's window, so other streams always have room.
+const NEAR_SERVER_WINDOW_MAX: u32 = 8;
+/// The most that a distant server holds for one member, after decoding.
+const WINDOW_BYTES_MAX: usize = WINDOW_MAX as usize * 4 * ELEMENTS;
 const LINK_BYTES_PER_S: f64 = 1e9 / 8.0;
 
 /// The sizes of chunks, and how many are in flight.
@@ -42,16 +53,22 @@ impl Span {
 }
 
 impl Chunking {
-    /// The sizes for a worker whose servers are this far away. Its window covers two round trips at 1 Gbit/s, so the
+    /// The sizes for a group with this push codec and number of members, with one chunk in flight. Chunks are larger
+    /// where their headers would otherwise be a noticeable part of the traffic.
+    pub fn new(push: Codec, members: usize) -> Self {
+        let is_compact = push.fixed_bytes(ELEMENTS as u64).is_none_or(|bytes| bytes < 2 * ELEMENTS as u64);
+        let elements =
+            if is_compact || members > MEMBERS_MAX { CHUNK_ELEMENTS_MAX as usize } else { ELEMENTS };
+        Self { elements, first_bytes: NOTE_BYTES_MAX, bytes: 4 * elements, window: 1 }
+    }
+
+    /// Sets the window of a worker whose servers are this far away. It covers two round trips at 1 Gbit/s, so the
     /// members of a call may have different windows.
-    pub fn new(shards_per_server: u32, round_trip: Duration) -> Self {
-        let chunks = (2.0 * round_trip.as_secs_f64() * LINK_BYTES_PER_S / f64::from(CHUNK_BYTES_MAX)) as u32;
-        Self {
-            elements: CHUNK_ELEMENTS_MAX as usize,
-            first_bytes: NOTE_BYTES_MAX,
-            bytes: CHUNK_BYTES_MAX as usize,
-            window: (chunks.clamp(WINDOW_MIN, WINDOW_MAX) / shards_per_server).max(1),
-        }
+    pub fn with_window(self, servers: u32, shards_per_server: u32, round_trip: Duration) -> Self {
+        let near = (NEAR_WINDOW / servers).clamp(SERVER_WINDOW_MIN, NEAR_SERVER_WINDOW_MAX);
+        let far_bytes = (2.0 * round_trip.as_secs_f64() * LINK_BYTES_PER_S) as usize;
+        let far = (far_bytes.min(WINDOW_BYTES_MAX) / self.bytes) as u32;
+        Self { window: (near.max(far) / shards_per_server).max(1), ..self }
     }
 
     /// Each member's bytes in a later chunk of a gather in which this many members have more to send.
@@ -101,7 +118,7 @@ mod tests {
     proptest! {
         #[test]
         fn every_element_is_in_one_chunk(lengths in prop::collection::vec(0..500_usize, 0..12), is_coded: bool) {
-            let chunks = Chunking { elements: 128, ..Chunking::new(1, Duration::ZERO) }.cut(&lengths, is_coded);
+            let chunks = Chunking { elements: 128, ..Chunking::new(Codec::F32, 2) }.cut(&lengths, is_coded);
             let covered = chunks.iter().flatten().flat_map(Span::flat);
             prop_assert!(covered.eq(0..lengths.iter().sum()));
             for (index, chunk) in chunks.iter().enumerate() {
@@ -114,13 +131,31 @@ mod tests {
 
     #[test]
     fn a_coded_chunk_has_a_bounded_number_of_segments() {
-        let chunks = Chunking::new(1, Duration::ZERO).cut(&[1; SEGMENTS_MAX + 1], true);
+        let chunks = Chunking::new(Codec::F32, 2).cut(&[1; SEGMENTS_MAX + 1], true);
         assert_eq!(Vec::from_iter(chunks.iter().map(Vec::len)), [SEGMENTS_MAX, 1]);
     }
 
     #[test]
     fn the_window_grows_with_the_round_trip_time() {
-        let window = |(shards, ms)| Chunking::new(shards, Duration::from_millis(ms)).window;
-        assert_eq!([(1, 0), (2, 0), (32, 0), (1, 80), (1, 150), (4, 900)].map(window), [8, 4, 1, 38, 64, 16]);
+        let window = |(servers, shards, ms)| {
+            Chunking::new(Codec::F32, 2).with_window(servers, shards, Duration::from_millis(ms)).window
+        };
+        assert_eq!([(1, 1, 0), (1, 2, 0), (1, 32, 0), (4, 1, 0), (128, 1, 0)].map(window), [8, 4, 1, 4, 4]);
+        assert_eq!([(1, 1, 80), (1, 1, 150), (1, 4, 900)].map(window), [152, 256, 64]);
+    }
+
+    #[test]
+    fn compact_codecs_and_large_groups_have_larger_chunks_in_the_same_memory() {
+        for (codec, members, kib) in
+            [("f32", 64, 128), ("bf16", 2, 128), ("f32", 65, 512), ("int8", 2, 512), ("topk:1%", 2, 512)]
+        {
+            let chunking =
+                Chunking::new(codec.parse().unwrap(), members).with_window(1, 1, Duration::from_secs(1));
+            assert_eq!(
+                (chunking.bytes, chunking.bytes * chunking.window as usize),
+                (kib << 10, 32 << 20),
+                "{codec}"
+            );
+        }
     }
 }
