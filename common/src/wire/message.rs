@@ -53,7 +53,7 @@ pub enum Body {
     /// A worker has loaded its data, and is ready to train.
     Loaded,
     /// From a launcher, with a worker's identity: that worker's process is alive, and is loading its model and data
-    /// for as long as this stream is open.
+    /// for as long as this stream is open. From a server: it is still reading its shards.
     Starting,
     /// A server offers itself. Others reach it at `address`, or else at this port of the address that it
     /// connects from. `copies` describes in JSON the shards that it has from an earlier lineage of the run.

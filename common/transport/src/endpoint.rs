@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use quinn::{ClientConfig, ServerConfig};
 use tokio::runtime::Handle;
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use windlass_common::plan::LinkRate;
 
 use crate::address::{canonical, is_local, resolve};
 use crate::connection::Connection;
 use crate::error::{ConnectionLost, TransportError, alert, objection};
 use crate::identity::Identity;
-use crate::incoming::Incoming;
+use crate::incoming::{DEFERRED, Incoming};
 use crate::limits::Limits;
 use crate::local::peer_sockets::{PeerSockets, Template};
 use crate::pacing::Link;
@@ -220,7 +220,8 @@ impl Endpoint {
     /// other.
     ///
     /// Processes start in any order. So it tries again until `within` has passed if nobody answers, or if the
-    /// peer refuses connections for now. The future may be dropped, which gives the attempt up.
+    /// peer refuses connections for now. That time starts again whenever the peer [defers](Incoming::defer) it. The
+    /// future may be dropped, which gives the attempt up.
     ///
     /// # Errors
     /// At once if either side rejects the other's certificate, or another role than expected answers. At the
@@ -245,7 +246,7 @@ impl Endpoint {
         expected: Role,
         within: Duration,
     ) -> Result<Connection, TransportError> {
-        let deadline = Instant::now() + within;
+        let mut deadline = Instant::now() + within;
         let (mut pause, mut patience) = (PAUSE.0, UNANSWERED.0);
         let mut last = "no response".to_owned();
         loop {
@@ -261,6 +262,11 @@ impl Endpoint {
                 Ok(Err(Failure::Final(error))) => return Err(error),
                 Ok(Err(Failure::NoAnswer)) => {
                     (pause, patience) = (PAUSE.0, (patience * 2).min(UNANSWERED.1));
+                }
+                Ok(Err(Failure::Deferred)) => {
+                    last = "it was still loading".to_owned();
+                    sleep(PAUSE.1).await;
+                    deadline = Instant::now() + within;
                 }
                 Ok(Err(Failure::Passing(reason))) => {
                     tracing::debug!(%address, %expected, reason, "trying again to connect");
@@ -360,6 +366,7 @@ impl Endpoint {
 /// Why an attempt failed, which decides whether to try again.
 enum Failure {
     NoAnswer,
+    Deferred,
     Passing(String),
     Final(TransportError),
 }
@@ -392,6 +399,7 @@ impl Failure {
             E::VersionMismatch => {
                 Self::refused(address, expected, "it uses a different QUIC version".to_owned())
             }
+            E::ApplicationClosed(close) if close.error_code == DEFERRED => Self::Deferred,
             E::LocallyClosed => Self::Final(TransportError::Closed),
             E::TimedOut => Self::NoAnswer,
             other => Self::Passing(ConnectionLost::from(other).to_string()),

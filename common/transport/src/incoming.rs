@@ -13,6 +13,9 @@ use crate::error::{ConnectionLost, TransportError, alert, objection};
 use crate::limits::Limits;
 use crate::pacing::Link;
 
+/// The code with which a connection is closed, in place of its welcome, if the peer is to try again.
+pub(crate) const DEFERRED: quinn::VarInt = quinn::VarInt::from_u32(503);
+
 /// A handshake that a peer has begun and that waits to be finished. Dropping it ends the attempt.
 #[derive(Debug)]
 pub struct Incoming {
@@ -58,6 +61,14 @@ impl Incoming {
             tracing::debug!(%address, reason, "a handshake failed");
             TransportError::Handshake { address, reason }
         })
+    }
+
+    /// Tells the peer that this process is alive, but not ready. The peer tries again, and restarts its timeout. The
+    /// handshake comes first, so only a process of this run can prolong the wait.
+    pub async fn defer(self) {
+        if let Ok(Ok(connection)) = timeout(self.limits.handshake, async { self.inner?.await }).await {
+            connection.close(DEFERRED, b"not ready");
+        }
     }
 
     async fn handshake(

@@ -96,6 +96,7 @@ impl Reader {
                 Event::WorkerJoined { session, worker, process, is_loading }
             }
             (Body::Starting, Role::Worker(worker)) => Event::WorkerStarting { session, worker },
+            (Body::Starting, Role::Server(_)) => Event::ServerLoading,
             (Body::Loaded, Role::Worker(_)) => Event::WorkerLoaded { session },
             (Body::Heartbeat { step, local_steps, traffic, profile, overruns }, Role::Worker(_)) => {
                 self.profiles(vec![*profile]).await?;

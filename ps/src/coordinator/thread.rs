@@ -560,7 +560,19 @@ impl Thread {
     /// Writes the result. The model comes last, since a run that has one is complete.
     fn store(&mut self) -> Result<(), String> {
         self.write_summary(&Stop::Completed).map_err(|error| error.to_string())?;
-        self.directory.write_model(&self.plan, &self.results).map_err(|e| format!("{e:#}"))?;
+        let (directory, plan, results) = (self.directory.clone(), self.plan.clone(), self.results.clone());
+        let (done, written) = crossbeam::channel::bounded(1);
+        std::thread::spawn(move || done.send(directory.write_model(&plan, &results)));
+        // A large model takes longer to write than the other processes wait for a silent coordinator.
+        loop {
+            match written.recv_timeout(ALIVE_EVERY) {
+                Ok(written) => break written.map_err(|error| format!("{error:#}"))?,
+                Err(RecvTimeoutError::Timeout) => self.broadcast(&Body::Alive, |_| true),
+                Err(RecvTimeoutError::Disconnected) => {
+                    panic!("the thread that writes the model has panicked")
+                }
+            }
+        }
         self.results.clear();
         Ok(())
     }

@@ -30,6 +30,7 @@ use crate::coordinator::message::{Input, LineageEnd, MESSAGES_MAX, PlacedShards,
 use crate::coordinator::start::{LineageStart, ResumeFrom};
 use crate::coordinator::thread::{self, CheckpointTarget};
 use crate::run::directory::{self, CHECKPOINTS, RunDirectory};
+use crate::run::loading::while_loading;
 use crate::run::local_shards::{LineageShards, LocalShards, result};
 use crate::run::pooled_scale::pooled;
 use crate::run::process::Lasting;
@@ -88,7 +89,8 @@ pub(crate) async fn coordinate(
     let mut has_begun = false;
     loop {
         let start = || LineageStart::new(options.run_directory, &options.plan, &store, resume.take());
-        let mut start = at_length(start).with_context(|| cannot_begin(&options)).or_exit(Exit::Input)?;
+        let start = while_loading(endpoint, &options.plan, async || {}, start);
+        let mut start = start.with_context(|| cannot_begin(&options)).or_exit(Exit::Input)?;
         write_down(&mut start, &options, has_begun, &mut process).await?;
         has_begun = true;
         match lineage(&options, &directory, (&store, &checkpoints), start, &mut process).await? {
@@ -232,7 +234,9 @@ async fn lineage(
             Some(settled) = settled.recv() => {
                 let PlacedShards { placement, begins, addresses } = settled;
                 let begins = LineageShards { plan, envelope, placement, begins: &begins, store };
-                let served = at_length(|| process.host.start(&begins, &report_of))?;
+                let report = async || tell(&inputs, Input::Event(Event::ServerLoading)).await;
+                let load = || process.host.start(&begins, &report_of);
+                let served = while_loading(process.endpoint, plan, report, load)?;
                 // Workers ask for these shards as soon as the coordinator has them.
                 let served = shared.served.get_or_init(|| served);
                 for (shard, link) in &served.shards {

@@ -2,6 +2,7 @@
 
 pub(crate) mod coordinator_server;
 pub(crate) mod directory;
+mod loading;
 pub(crate) mod local_shards;
 pub(crate) mod pooled_scale;
 pub(crate) mod process;

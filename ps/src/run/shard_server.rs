@@ -21,9 +21,10 @@ use crate::checkpoint::writer::CheckpointWriter;
 use crate::connections::accept::{Shared, connection};
 use crate::connections::flow_control::open_peer_sockets;
 use crate::coordinator::message::OUTGOING_MAX;
+use crate::run::loading::while_loading;
 use crate::run::local_shards::{LineageShards as Beginning, LocalShards, result};
 use crate::run::process::Lasting;
-use crate::runtime::{Interrupted, METER_EVERY, at_length};
+use crate::runtime::{Interrupted, METER_EVERY};
 use crate::shard::message::ShardMessage;
 
 /// Pause before joining again.
@@ -136,7 +137,7 @@ async fn lineage(server: &mut ShardServer<'_>, within: Duration) -> Result<End, 
         }
     };
     let Some(introduced) = introduced else { return Err(silent()).or_exit(Exit::Network) };
-    let (sender, mut receiver, answer) = match introduced {
+    let (mut sender, mut receiver, answer) = match introduced {
         Ok(introduced) => introduced,
         Err(lost) => return Ok(End::NotAnswered(lost)),
     };
@@ -190,7 +191,11 @@ async fn lineage(server: &mut ShardServer<'_>, within: Duration) -> Result<End, 
             }
         }
     };
-    let served = at_length(|| process.host.start(&begins, tell))?;
+    // If the coordinator is gone, the loop below finds out.
+    let report_loading =
+        async || drop(send(&mut sender, envelope, &mut buffer, Body::Starting, Vec::new()).await);
+    let served =
+        while_loading(process.endpoint, &plan, report_loading, || process.host.start(&begins, tell))?;
     let mut addresses = welcome.servers;
     if let Some(first) = addresses.first_mut().filter(|first| first.is_empty()) {
         // Server 0 may listen on all addresses, and knows none by which others reach it. This server does.
@@ -354,7 +359,7 @@ async fn report(
                 if told.is_err() {
                     continue;
                 }
-                let told = send(&mut sender, &shared, &mut buffer, Body::ShutDown, Vec::new());
+                let told = send(&mut sender, shared.envelope, &mut buffer, Body::ShutDown, Vec::new());
                 if let Err(error) = told.await {
                     return not_taken(error);
                 }
@@ -383,7 +388,7 @@ async fn report(
             Some((_, ShardMessage::Image { .. })) | None => {}
         }
         for (body, payload) in bodies {
-            if let Err(error) = send(&mut sender, &shared, &mut buffer, body, payload).await {
+            if let Err(error) = send(&mut sender, shared.envelope, &mut buffer, body, payload).await {
                 tracing::debug!(%error, "the control stream has ended");
                 return not_taken(error);
             }
@@ -397,11 +402,11 @@ fn not_taken(error: anyhow::Error) -> Option<FrameError> {
 
 async fn send(
     sender: &mut FrameSender,
-    shared: &Shared,
+    envelope: Envelope,
     buffer: &mut AlignedVec<16>,
     body: Body,
     payload: Vec<Bytes>,
 ) -> anyhow::Result<()> {
-    shared.envelope.header(body).encode(buffer)?;
+    envelope.header(body).encode(buffer)?;
     Ok(sender.send(buffer, payload).await?)
 }

@@ -134,6 +134,7 @@ impl Played {
                     traffic: Traffic { bytes_down: command.or("received", 0)?, ..Traffic::default() },
                 }
             }
+            "server-loading" => Event::ServerLoading,
             "result-arriving" => Event::ResultArriving,
             "exited" => {
                 let session = self.session(&first()?)?;

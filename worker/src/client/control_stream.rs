@@ -119,7 +119,7 @@ impl ControlStream {
     /// every other second, for as long as the coordinator's own deadline for joining lets it wait. `run`
     /// is kept up to date with what the coordinator says about the run.
     ///
-    /// If the connection is lost meanwhile, it asks again until `within` has passed, since the run may just be
+    /// If the connection is lost meanwhile, it asks again for `within` from then on, since the run may just be
     /// changing its lineage.
     pub(crate) async fn join(
         endpoint: &Endpoint,
@@ -129,11 +129,14 @@ impl ControlStream {
         patience: Patience,
         run: &Arc<RunWatch>,
     ) -> Result<Self, ClientError> {
-        let deadline = Instant::now() + within;
+        let mut first_lost = None;
         loop {
             let asked = Self::join_once(endpoint, coordinator, joining.clone(), within, patience, run).await;
             match asked {
-                Err(error) if error.is_passing() && Instant::now() < deadline => {
+                Err(error)
+                    if error.is_passing()
+                        && first_lost.get_or_insert_with(Instant::now).elapsed() < within =>
+                {
                     tracing::debug!(%error, "asking again to join");
                     sleep(ASK_AGAIN).await;
                 }

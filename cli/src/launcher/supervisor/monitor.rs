@@ -101,7 +101,9 @@ impl RunMonitor {
     pub(super) fn connect(&mut self, coordinator: &str, identity: &Identity) {
         (self.statuses, self.reader, self.evaluator, self.snapshot_deadline) = (None, None, None, None);
         let (coordinator, identity) = (coordinator.to_owned(), identity.clone());
-        let within = Duration::from_secs(self.plan.cluster.join_deadline_s);
+        // Servers may take until the stall timeout to read a checkpoint.
+        let cluster = self.plan.cluster;
+        let within = Duration::from_secs(cluster.join_deadline_s + cluster.stall_deadline_s);
         let connecting = match self.can_recover() {
             true => tokio::spawn(connect_with_retries(coordinator, identity, within)),
             false => tokio::spawn(async move { Observer::connect(&coordinator, &identity, within).await }),

@@ -70,6 +70,8 @@ pub enum Event {
         /// What it has measured on its connections.
         traffic: Traffic,
     },
+    /// A server is still reading its shards from a checkpoint.
+    ServerLoading,
     /// Another piece of a shard's result has arrived.
     ResultArriving,
     /// The script of a worker has measured something.

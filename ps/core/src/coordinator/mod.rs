@@ -334,6 +334,7 @@ impl Coordinator {
                 self.worker_joined(now, session, worker, (process, is_loading), out)
             }
             Event::WorkerStarting { session, worker } => self.worker_starting(now, session, worker),
+            Event::ServerLoading => self.server_loading(now),
             Event::WorkerLoaded { session } => self.worker_loaded(now, session, out),
             Event::ObserverJoined { session } => self.observer_joined(session, self.is_placed(), out),
             Event::WatcherJoined { session } => self.observer_joined(session, true, out),

@@ -18,6 +18,13 @@ impl Coordinator {
         }
     }
 
+    /// Restarts the join timeout. The server stops reporting after the stall timeout.
+    pub(super) fn server_loading(&mut self, now: Time) {
+        if self.phase == Phase::Gathering {
+            self.began = now;
+        }
+    }
+
     /// Restarts the join and rejoin timeouts while a worker's process is loading, up to the stall timeout.
     pub(super) fn await_starting(&mut self, now: Time, out: &mut Vec<Effect>) {
         let timeout = self.plan.cluster.stall_deadline_s;

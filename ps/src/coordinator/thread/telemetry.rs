@@ -77,7 +77,7 @@ impl Thread {
         self.log_event(Event::Progress(CurvePoint { rate, examples_wasted, ..point }));
     }
 
-    fn broadcast(&mut self, body: &Body, is_for: impl Fn(&Session) -> bool) {
+    pub(super) fn broadcast(&mut self, body: &Body, is_for: impl Fn(&Session) -> bool) {
         let sessions = self.sessions.iter().filter(|(_, session)| session.is_welcome && is_for(session));
         for session in sessions.map(|(id, _)| *id).collect::<Vec<SessionId>>() {
             self.send(session, body.clone());

@@ -1,0 +1,55 @@
+//! Keeps the other processes waiting while a server reads a checkpoint, which can outlast their timeouts.
+
+use std::thread;
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+use windlass_common::plan::Plan;
+use windlass_transport::{Endpoint, Incoming};
+
+use crate::runtime::at_length;
+
+/// The time between two reports. Peers do not notice loading that takes less.
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Runs `load`. Meanwhile, peers that connect are told to try again, and `report` is called regularly. Both stop
+/// after the plan's stall timeout, so that a disk that hangs still ends the run.
+pub(crate) fn while_loading<T>(
+    endpoint: &Endpoint,
+    plan: &Plan,
+    mut report: impl AsyncFnMut() + Send,
+    load: impl FnOnce() -> T,
+) -> T {
+    let (runtime, limit) = (Handle::current(), Duration::from_secs(plan.cluster.stall_deadline_s));
+    let (loading, mut loaded) = oneshot::channel::<()>();
+    let keep_waiting = move || {
+        let reporting = async {
+            // A report is never dropped halfway, because that would break its stream.
+            while timeout(REPORT_INTERVAL, &mut loaded).await.is_err() {
+                report().await;
+            }
+        };
+        runtime.block_on(async {
+            tokio::select! {
+                () = reporting => {}
+                _ = timeout(limit, defer_connections(endpoint)) => {}
+            }
+        });
+    };
+    at_length(|| {
+        thread::scope(|scope| {
+            let _loading = loading;
+            scope.spawn(keep_waiting);
+            load()
+        })
+    })
+}
+
+async fn defer_connections(endpoint: &Endpoint) {
+    sleep(REPORT_INTERVAL).await;
+    while let Some(incoming) = endpoint.accept().await {
+        incoming.spawn(Incoming::defer);
+    }
+}
