@@ -130,7 +130,8 @@ impl LocalShards {
             let has_rounds = id == ShardId(0) && matches!(life.plan.mode, Mode::Fedavg(_));
             let profiler = Profiler::new(self.meters.recorder(Source::Shard(id), has_rounds));
             let (link, thread) =
-                shard::spawn(id, shard, early, of, profiler, tell(id)).or_exit(Exit::System)?;
+                shard::spawn((id, life.plan.cluster.shards()), shard, early, of, profiler, tell(id))
+                    .or_exit(Exit::System)?;
             self.primaries.push((id, thread));
             shards.push((id, link));
         }

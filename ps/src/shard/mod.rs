@@ -47,6 +47,9 @@ pub(crate) const AT_ONCE_MAX: u64 = 1 << 18;
 /// [`AT_ONCE_MAX`] values.
 const SOON: Duration = Duration::from_micros(500);
 const TICK: Duration = Duration::from_millis(100);
+/// In a large plan, the interval is this much for each shard. Otherwise thousands of shards would keep several cores
+/// busy with nothing but ticks and their reports.
+const TICK_PER_SHARD: Duration = Duration::from_micros(250);
 
 /// A handle to a shard.
 #[derive(Clone)]
@@ -177,7 +180,7 @@ impl ShardHandle {
 /// # Errors
 /// If the system gives no thread.
 pub(crate) fn spawn(
-    id: ShardId,
+    (id, shards): (ShardId, u32),
     shard: Shard<Gradient>,
     early: Vec<Effect>,
     (meters, has_links): (Arc<Meters>, bool),
@@ -192,7 +195,8 @@ pub(crate) fn spawn(
     let desk = Arc::new(Mutex::new(Some(desk)));
     let places = Arc::new(Semaphore::new(REQUESTS_MAX));
     let (at_work, thread) = (Arc::clone(&desk), thread::Builder::new().name(format!("shard-{}", id.0)));
-    let handle = thread.spawn(move || run(&at_work, &receiver, tell))?;
+    let tick = TICK.max(TICK_PER_SHARD * shards);
+    let handle = thread.spawn(move || run(&at_work, &receiver, tick, tell))?;
     Ok((ShardHandle { intake, settled_max, desk, inputs, thread: handle.thread().clone(), places }, handle))
 }
 
@@ -200,10 +204,11 @@ pub(crate) fn spawn(
 fn run(
     desk: &Mutex<Option<ShardExecutor>>,
     queue: &Receiver<Input>,
+    tick: Duration,
     mut tell: impl FnMut(ShardMessage),
 ) -> Shard<Gradient> {
     let mut outbox = Vec::new();
-    let mut next_tick = Instant::now() + TICK;
+    let mut next_tick = Instant::now() + tick;
     loop {
         {
             let mut place = desk.lock();
@@ -220,7 +225,7 @@ fn run(
                 }
             }
             if goes_on && Instant::now() >= next_tick {
-                next_tick = Instant::now() + TICK;
+                next_tick = Instant::now() + tick;
                 at_work.tick();
             }
             std::mem::swap(&mut outbox, &mut at_work.outbox);
