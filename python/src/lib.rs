@@ -553,6 +553,11 @@ impl Client {
         self.watch.is_stopping()
     }
 
+    /// Whether the run is about to end, after a final checkpoint.
+    fn is_ending(&self) -> bool {
+        self.watch.is_ending()
+    }
+
     /// Blocks until this worker's part in the run is over. Returns whether its process has to restart.
     fn watch(&self, py: Python<'_>) -> PyResult<bool> {
         // Only the main thread handles signals. Others stay detached, also while the interpreter shuts down.

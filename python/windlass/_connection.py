@@ -4,6 +4,7 @@ import contextlib
 import os
 import signal
 import threading
+import time
 from typing import Any, NamedTuple, NoReturn, cast
 
 from . import _tree
@@ -46,6 +47,8 @@ def restarting(client: Client, launcher: Launcher) -> Client:
     return cast(Client, _RestartingClient(client, launcher))
 
 
+# A scheduler may signal the servers this much later than a worker.
+_ENDING_SECONDS = 3
 _LOOP_HINT = (
     "to continue from the checkpoint, loop over windlass.epochs() or windlass.steps(), and create all "
     "optimizers before that loop"
@@ -78,14 +81,16 @@ class Connection:
         self.is_stopped = False
         self.has_left = False
         self._is_terminated = self._has_run_ended = False
-        if share == "average":
-            threading.Thread(target=self._watch, name="windlass-watch", daemon=True).start()
-            self._delay_sigterm()
+
+    def watch_run(self) -> None:
+        """Starts to react to rollbacks and SIGTERM, also while the script makes no calls."""
+        threading.Thread(target=self._watch, name="windlass-watch", daemon=True).start()
+        self._delay_sigterm()
 
     def _watch(self) -> None:
         # The coordinator awaits the restarted scripts only for the join timeout, so this cannot wait until
         # the script makes its next call.
-        if self.client.watch() and not self._is_terminated:
+        if self.client.watch() and self.share == "average" and not self._is_terminated:
             self.launcher.restart()
         self._has_run_ended = True
         if self._is_terminated:
@@ -95,14 +100,19 @@ class Connection:
         """A scheduler signals all processes at once, but a checkpoint needs one more step of every worker."""
         process, seconds = os.getpid(), self.client.final_checkpoint_seconds()
 
+        def exit_later() -> None:
+            time.sleep(_ENDING_SECONDS)
+            # Otherwise only this worker was signaled, and the others continue.
+            if self.share == "average" or self.client.is_ending():
+                time.sleep(seconds - _ENDING_SECONDS)
+            _exit_as_terminated()
+
         def on_sigterm(*_: Any) -> None:
             is_repeated, self._is_terminated = self._is_terminated, True
             if is_repeated or self._has_run_ended or os.getpid() != process:
                 signal.signal(signal.SIGTERM, signal.SIG_DFL)
                 signal.raise_signal(signal.SIGTERM)
-            timer = threading.Timer(seconds, _exit_as_terminated)
-            timer.daemon = True
-            timer.start()
+            threading.Thread(target=exit_later, daemon=True).start()
 
         is_main = threading.current_thread() is threading.main_thread()
         if self.launcher.keeps_checkpoints and is_main and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:

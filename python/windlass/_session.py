@@ -140,7 +140,9 @@ def _connect(
     )
     _exit.on_error = _start_over_if_skipping
     atexit.register(_leave, os.getpid())
-    return Connection(link, client, variables, share, optimizer)
+    connection = Connection(link, client, variables, share, optimizer)
+    connection.watch_run()
+    return connection
 
 
 def _load_initial_model(link: Launcher, replica: Replica, variables: Variables, path: Path) -> None:

@@ -3,6 +3,7 @@
 import re
 import sys
 
+import numpy as np
 import pytest
 from workspace import requires
 
@@ -50,6 +51,23 @@ servers = [pid for pid in siblings if pathlib.Path(f"/proc/{{pid}}/comm").read_t
 print("copies", (peak("self") - before) / size, sum(map(peak, servers)) / size)
 """
 
+# Memorizes one sequence per worker.
+GPT2 = """
+import pathlib, torch, transformers, windlass, windlass.torch
+model = transformers.AutoModelForCausalLM.from_pretrained("openai-community/gpt2")
+optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, fused=True)
+windlass.torch.join(model, optimizer)
+tokens = torch.randint(1000, (1, 8), generator=torch.Generator().manual_seed(windlass.rank()))
+for step in windlass.steps(8):
+    pathlib.Path(f"step-{step}").touch()
+    optimizer.zero_grad()
+    loss = model(tokens, labels=tokens).loss
+    loss.backward()
+    optimizer.step()
+    print("trained", step, loss.item(), flush=True)
+windlass.torch.finish(model)
+"""
+
 
 def test_a_script_may_load_for_longer_than_the_timeouts(workspace):
     flags = "--workers 2 --join-timeout 6 --rejoin-timeout 6"
@@ -89,6 +107,47 @@ def test_memory_is_a_few_copies_of_the_model(workspace, share, of_worker, of_ser
     worker, servers = map(float, re.search(r"copies (\S+) (\S+)", workspace.log(0)).groups())
     assert 2 < worker < of_worker
     assert 1 < servers < of_servers
+
+
+@pytest.mark.slow
+@requires("transformers")
+@pytest.mark.parametrize("mode", ["sync", "diloco --sync-every 2"])
+def test_gpt2_trains_checkpoints_and_resumes_with_default_timeouts(workspace, mode):
+    def losses(done):
+        return {int(step): float(loss) for step, loss in re.findall(r"trained (\d+) (\S+)", done.stdout)}
+
+    script, env = workspace.write(GPT2), {"HF_HUB_DISABLE_TELEMETRY": "1"}
+    flags = f"--run-dir run --workers 2 --mode {mode}".split()
+    launcher = workspace.start("windlass", "train", *flags, "--", *script, env=env)
+    launcher.until((workspace.path / "step-3").exists)
+    launcher.terminate()
+    before = losses(launcher.finish(130))
+    after = losses(workspace.run("windlass", "train", "--resume", "run", "--", *script, env=env))
+    assert 2 <= min(after) <= max(before) + 1
+    assert after[7] < after[min(after)] < before[1]
+
+
+@pytest.mark.slow
+def test_a_checkpoint_waits_for_residuals_that_take_over_a_minute_to_arrive(workspace):
+    # The residual has 1 MB.
+    flags = "--model mlp:784-320-10 --workers 1 --servers 1 --push-codec sign --pull-codec int8"
+    flags += " --link-rate 100kbit"
+    launcher = workspace.start(
+        "windlass", "train", "--run-dir", "run", *flags.split(), "--checkpoint-every", "1steps"
+    )
+    launcher.until(lambda: workspace.events("checkpoint") or "residuals" in launcher.output)
+    assert "residuals" not in launcher.output
+
+
+@pytest.mark.slow
+def test_the_most_shards_train_the_same_model_as_one(workspace):
+    flags = "--model mlp:784-512-10 --mode sync --workers 2 --epochs 0.02 --run-dir".split()
+    workspace.run("windlass", "train", *flags, "one", "--servers", 1)
+    workspace.run(
+        "windlass", "train", *flags, "most", "--servers", 128, "--shards-per-server", 32, "--replicas", 1
+    )
+    assert workspace.summary("most")["shards"] == 4096
+    np.testing.assert_equal(workspace.model("most"), workspace.model("one"))
 
 
 @on_linux

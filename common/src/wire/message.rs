@@ -80,7 +80,7 @@ pub enum Body {
     /// A worker has finished, or leaves before the end. The report says what it measured. With `finished`
     /// false this ends a run with fixed membership.
     Leave(WorkerReport),
-    /// A worker ends the run for this reason. Only its newest incarnation is heard.
+    /// A worker or a server ends the run for this reason. Only its newest incarnation is heard.
     Abort { reason: String, kind: Option<FailureKind> },
     /// The process of a server is told to end. The coordinator ends the run, after a last checkpoint if it
     /// keeps any.

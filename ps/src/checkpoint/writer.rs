@@ -1,6 +1,8 @@
 //! Writes checkpoints on a thread of its own, so that training never waits for a disk.
 
+use std::collections::BTreeSet;
 use std::fs::File;
+use std::path::Path;
 use std::sync::Arc;
 use std::thread;
 
@@ -20,6 +22,9 @@ use windlass_ps_core::shard::{Image, ShardState};
 
 /// Checkpoints that may wait for the thread, per shard of the process. One more is not written, and fails.
 const WAITING_MAX: usize = 2;
+
+/// The remedy for servers that do not see each other's files.
+pub(crate) const SHARE_HINT: &str = "hint: pass `--checkpoints` with a location that all servers share";
 
 /// In a checkpoint's file the reference of pulled patches has this name, beside the optimizer's state.
 pub(crate) const REFERENCE: &str = "pull-reference";
@@ -178,6 +183,16 @@ impl Work {
             log.sync_data().map_err(|e| format!("could not sync the event log: {e}"))?;
         }
         write_manifest(&*self.store, manifest).map_err(|e| e.to_string())?;
+        // This comes after the write, which makes a network file system refresh its view of the directory.
+        let stored = BTreeSet::from_iter(self.store.list().map_err(|error| error.to_string())?);
+        if let Some(file) = manifest.files.iter().find(|file| !stored.contains(&file.name)) {
+            for name in
+                stored.iter().filter(|name| Path::new(name).parent() == Path::new(&file.name).parent())
+            {
+                self.store.delete(name).map_err(|error| error.to_string())?;
+            }
+            return Err(format!("server 0 cannot see {}; {SHARE_HINT}", file.name));
+        }
         self.pruner.written(manifest.number);
         // The checkpoint is complete all the same. Removing old ones is tried again with the next.
         if let Err(error) = self.pruner.prune(&self.store, keep, Some(manifest.number + 1)) {

@@ -21,6 +21,8 @@ use crate::connections::reply_payload::{self, Payload};
 use crate::shard::ShardHandle;
 use crate::shard::message::PendingReply;
 
+/// The shard learns with each piece of this size that a residual is still arriving.
+const RESIDUAL_PIECE_FLOATS: usize = 1 << 15;
 /// Bytes at the end of a frame of values that wait until the standby has confirmed the pushes in them.
 ///
 /// A worker on another machine is sent the rest of the frame at once, so that its link and that of the
@@ -159,6 +161,18 @@ impl Reader {
         }
         let values =
             usize::try_from(self.shard.intake.shape.values()).expect("a shard's values are in memory");
+        let (&Header { run, lineage, worker, incarnation, .. }, session) = (header, self.session);
+        let sent = |checkpoint, part| {
+            Event::ResidualsSent(ResidualsSent {
+                session,
+                run,
+                lineage,
+                worker,
+                incarnation,
+                checkpoint,
+                part,
+            })
+        };
         let (checkpoint, part) = match header.body {
             Body::Residual { checkpoint, client, payload_bytes } => {
                 let expected = 4 * values as u64;
@@ -168,17 +182,17 @@ impl Reader {
                 }
                 // The shard keeps a residual for long, so its buffer is not taken from the pool.
                 let mut residual = vec![0.0; values];
-                self.receiver.payload(cast_slice_mut(&mut residual)).await?;
+                for piece in residual.chunks_mut(RESIDUAL_PIECE_FLOATS) {
+                    self.shard.request(sent(checkpoint, ResidualsPart::Arriving)).await;
+                    self.receiver.payload(cast_slice_mut(piece)).await?;
+                }
                 (checkpoint, ResidualsPart::Residual { client, residual: Arc::new(residual) })
             }
             Body::ResidualsSent { checkpoint, has_gone_on: false } => (checkpoint, ResidualsPart::All),
             Body::ResidualsSent { checkpoint, has_gone_on: true } => (checkpoint, ResidualsPart::GoneOn),
             _ => return Ok(()),
         };
-        let &Header { run, lineage, worker, incarnation, .. } = header;
-        let session = self.session;
-        let given = ResidualsSent { session, run, lineage, worker, incarnation, checkpoint, part };
-        self.shard.request(Event::ResidualsSent(given)).await;
+        self.shard.request(sent(checkpoint, part)).await;
         Ok(())
     }
 

@@ -138,6 +138,9 @@ impl Reader {
             (Body::Abort { reason, kind }, Role::Worker(worker)) => {
                 Event::Abort { session: Some(session), reason: format!("{worker}: {reason}"), kind }
             }
+            (Body::Abort { reason, kind }, Role::Server(_)) => {
+                Event::Abort { session: Some(session), reason, kind }
+            }
             (Body::ShutDown, Role::Server(server)) => Event::ServerShutDown { session, server },
             (_, peer) => return Err(SessionError::Refused(Reject::NotAllowed { role: peer.to_string() })),
         };

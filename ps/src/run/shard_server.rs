@@ -8,6 +8,7 @@ use bytes::Bytes;
 use rkyv::util::AlignedVec;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
+use windlass_checkpoint::{Checkpoint, Damage};
 use windlass_common::exit::Exit;
 use windlass_common::ids::{ServerId, ShardId};
 use windlass_common::plan::{Every, Plan};
@@ -17,14 +18,14 @@ use windlass_transport::{
     Connection, Endpoint, FrameError, FrameReceiver, FrameSender, Priority, Role, bytes_of,
 };
 
-use crate::checkpoint::writer::CheckpointWriter;
+use crate::checkpoint::writer::{CheckpointWriter, SHARE_HINT};
 use crate::connections::accept::{Shared, connection};
 use crate::connections::flow_control::open_peer_sockets;
 use crate::coordinator::message::OUTGOING_MAX;
 use crate::run::loading::while_loading;
 use crate::run::local_shards::{LineageShards as Beginning, LocalShards, result};
 use crate::run::process::Lasting;
-use crate::runtime::{Interrupted, METER_EVERY};
+use crate::runtime::{FAREWELL, Interrupted, METER_EVERY, at_length};
 use crate::shard::message::ShardMessage;
 
 /// Pause before joining again.
@@ -164,6 +165,19 @@ async fn lineage(server: &mut ShardServer<'_>, within: Duration) -> Result<End, 
         || plan.restarts_together()
         || welcome.begins != Begins::Anew;
     let store = windlass_checkpoint::open(&welcome.checkpoints).or_exit(Exit::Input)?;
+    if let Begins::Checkpoint(number) = welcome.begins
+        && let Err(Damage::Missing { .. }) = at_length(|| Checkpoint::open(&store, number))
+    {
+        // Server 0 has read it, so a restart would not help, and the others would wait for this server in vain.
+        let reason = format!("{id} cannot see checkpoint {number} in {}; {SHARE_HINT}", store.place());
+        let abort = Body::Abort { reason: reason.clone(), kind: Default::default() };
+        if send(&mut sender, envelope, &mut buffer, abort, Vec::new()).await.is_ok()
+            && sender.finish().is_ok()
+        {
+            let _ = sender.received(FAREWELL).await;
+        }
+        return Err(Failure::new(Exit::Input, reason));
+    }
     let begins = Beginning {
         plan: &plan,
         envelope,

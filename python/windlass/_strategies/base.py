@@ -43,7 +43,7 @@ class Strategy(abc.ABC):
         # The tensors that it has loaded then, or None for all of them.
         self._loaded_names: set[str] | None = None
         self._is_prepared = False
-        # The result of a run that has stopped at its target. The script's further steps are undone.
+        # The result of a training that has ended before the script. The script's further steps are undone.
         self._stopped_at: Named | None = None
 
     @classmethod  # noqa: B027, optional
@@ -137,6 +137,9 @@ class Strategy(abc.ABC):
     def _stop(self) -> None:
         """Ends the training at the current parameters, because the run has reached its target."""
         self.connection.is_stopped = True
+        self._undo_further_steps()
+
+    def _undo_further_steps(self) -> None:
         self._stopped_at = {name: array.copy() for name, array in self.replica.read_all().items()}
 
     def fits_servers(self) -> bool:

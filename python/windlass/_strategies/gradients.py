@@ -53,7 +53,7 @@ class Gradients(Pushing):
 
     def push_from(self, variable: int, gradient: Flat, examples: int, lr: float) -> None:
         """Sends a flat gradient early, from `variable` onward. `push` with the same buffer completes it."""
-        if not self.is_over:
+        if self._stopped_at is None:
             self._deferred_metrics = self._deferred_metrics or {}
             self.client.push_from(variable, gradient, examples, lr)
 

@@ -27,8 +27,8 @@ class Pushing(Strategy):
 
     def __init__(self, connection: Connection, replica: Replica, training: int) -> None:
         super().__init__(connection, replica, training)
-        # The run's step as of the last pull.
-        self.step = 0
+        # The run's step as of the last pull, and whether the training was over then.
+        self.step, self._has_no_more_steps = 0, False
         self.values = connection.values
         self._point, self._board = connection.restart_point, Board(connection)
         # The parameters that have not been trained so far.
@@ -82,8 +82,10 @@ class Pushing(Strategy):
                 self._board.wait_for_all(key)
                 self._assign(_tree.serialize({"tensors": self.variables.remainder(self.replica)}))
             self.client.begin_training(training)
-        # A pull is exact unless it is compressed, but it may leave frozen parameters alone.
-        self._load_exact(with_values=self.launcher.is_compressed or bool(self._frozen), with_state=True)
+        # A pull is exact unless it is compressed, but it may leave frozen parameters alone. After the
+        # training, it returns nothing.
+        needs_values = self.launcher.is_compressed or bool(self._frozen) or self.client.is_idle()
+        self._load_exact(with_values=needs_values, with_state=True)
         self._record_step(self.client.pull(self.values))
         self.load_pulled()
         self.connection.is_skipping = False
@@ -178,6 +180,13 @@ class Pushing(Strategy):
         if self._is_catching_up and self.has_loaded_weights:
             self._catch_up()
         self._is_catching_up = False
+        if self._has_no_more_steps and self._stopped_at is None and self.client.is_idle():
+            warn(
+                "this training had already finished before the restart, so the script's steps are undone",
+                hint="to skip them, loop over windlass.epochs() or windlass.steps()",
+            )
+            self.load_pulled()
+            self._undo_further_steps()
         self._assign_loaded_weights()
 
     def _assign_loaded_weights(self) -> None:

@@ -13,7 +13,7 @@ use std::future::Future;
 use std::ops::Range;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use bytemuck::cast_slice;
@@ -122,7 +122,7 @@ impl Interrupted {
         for &stay in stays {
             match timeout_at(since + stay, &mut request).await {
                 Ok(Ok(done)) => return Ok(done),
-                Err(_) if self.watch.is_ending.load(Ordering::Relaxed) => {}
+                Err(_) if self.watch.is_ending() => {}
                 // Whatever has happened since, this worker ends because it was told to.
                 Ok(Err(_)) | Err(_) => break,
             }

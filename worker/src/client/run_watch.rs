@@ -36,6 +36,11 @@ impl RunWatch {
         self.is_stopping.load(Ordering::Relaxed)
     }
 
+    /// Whether the run is about to end, after a final checkpoint.
+    pub fn is_ending(&self) -> bool {
+        self.is_ending.load(Ordering::Relaxed)
+    }
+
     /// The stage of the run, as of this worker's join or its last barrier.
     pub fn stage(&self) -> Stage {
         Stage(self.stage.load(Ordering::Relaxed))

@@ -37,9 +37,9 @@ impl FinalCheckpoint {
         if !monitor.can_recover() || !monitor.is_training() || plan.is_process_group() {
             return false;
         }
-        let request = if plan.is_averaging() && plan.checkpoints.every != Every::Never {
-            // Server 0 then ends the run with the next step's checkpoint. After a request, the scripts would keep
-            // training until it is stopped, and then save another.
+        let request = if plan.training.share.is_some() && plan.checkpoints.every != Every::Never {
+            // Server 0 then ends the run with a checkpoint, and tells the scripts of other nodes to stay for it. After
+            // a request, the scripts would keep training until it is stopped, and then save another.
             children.interrupt(COORDINATOR);
             monitor.status.as_ref().map(|status| CheckpointRequest::now(&status.checkpoints))
         } else {

@@ -25,7 +25,7 @@ use crate::residuals::{Residual, ResidualTable, Residuals};
 use crate::store::PushedGradient;
 use crate::{SessionId, Time};
 
-/// Seconds that a part of a checkpoint waits for residuals before it fails. A worker answers with its next
+/// Seconds that a part of a checkpoint waits for the next piece of a residual. A worker answers with its next
 /// request, so it may compute for this long. That is longer than
 /// [`TAKEN_WITHIN_S`](crate::coordinator::TAKEN_WITHIN_S), since nothing stands still meanwhile.
 pub const GIVEN_WITHIN_S: u64 = 60;
@@ -61,6 +61,7 @@ struct WorkerLife {
 #[derive(Debug)]
 struct Collecting {
     checkpoint: u64,
+    /// When the part was taken, or a piece of a residual last arrived.
     since: Time,
     image: Box<Image>,
     owed: BTreeMap<WorkerId, Owed>,
@@ -155,7 +156,7 @@ impl<B: PushedGradient> Shard<B> {
     }
 
     /// Takes in what a worker gives for a checkpoint. It is dropped if no checkpoint waits for it.
-    pub(super) fn given(&mut self, given: ResidualsSent, out: &mut Vec<Effect>) {
+    pub(super) fn given(&mut self, now: Time, given: ResidualsSent, out: &mut Vec<Effect>) {
         let ResidualsSent { session, run, lineage, worker, incarnation, checkpoint, part } = given;
         if self.hear(run, lineage, worker, incarnation).is_err() {
             return;
@@ -180,6 +181,7 @@ impl<B: PushedGradient> Shard<B> {
                 };
                 out.push(Effect::Reply { session, reply: Reply::Rejected { sequence: None, reason } });
             }
+            ResidualsPart::Arriving => keeping.since = now,
             ResidualsPart::All => {
                 keeping.owed.remove(&worker);
                 left.known.insert(worker, incarnation);

@@ -113,6 +113,8 @@ pub enum ResidualsPart {
         /// The residual, with a value for each of the shard's.
         residual: Residual,
     },
+    /// Another piece of a residual has arrived.
+    Arriving,
     /// All residuals have been sent.
     All,
     /// The worker no longer has the residuals as they were then.

@@ -285,7 +285,7 @@ impl<B: PushedGradient> Shard<B> {
     pub fn handle(&mut self, now: Time, event: Event<B>, out: &mut Vec<Effect>) {
         match event {
             Event::Request(request) => self.request(now, request, out),
-            Event::ResidualsSent(given) => self.given(given, out),
+            Event::ResidualsSent(given) => self.given(now, given, out),
             Event::Script(request) => self.script_request(now, request, out),
             Event::PullSnapshot { session, point } => self.snapshots.ask(now, session, point, out),
             Event::Closed { session } => {

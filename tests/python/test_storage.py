@@ -1,11 +1,12 @@
-"""Servers that read or write a model for longer than any process waits for a silent peer."""
+"""Storage that is slower than any process waits for a silent peer, or that the servers do not share."""
 
 import sys
 
 import numpy as np
 import pytest
+from workspace import Workspace
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="uses LD_PRELOAD")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="uses LD_PRELOAD and /proc")
 
 # Delays a server the first few times that it opens a file whose path contains SLOW_PATH.
 SLOW_OPEN = """
@@ -65,3 +66,32 @@ def test_the_coordinator_is_not_silent_while_it_writes_the_final_model(workspace
     assert "show the progress" not in done.stderr
     assert "has not responded" not in (workspace.path / "run/logs/server-1.log").read_text()
     np.testing.assert_array_equal(workspace.model()["w"], 2)
+
+
+def test_a_server_that_cannot_see_the_initial_checkpoint_ends_the_run_with_the_remedy(workspace):
+    first, second = without_shared_storage(workspace, "--", *workspace.write(SCRIPT))
+    assert "a location that all servers share" in first.finish(5).stderr
+    assert second.finish(None).returncode
+
+
+def test_a_checkpoint_whose_files_are_on_different_nodes_fails(workspace):
+    flags = "--epochs 1000 --checkpoint-every 10steps".split()
+    first, _ = without_shared_storage(workspace, *flags)
+    first.until(lambda: "a location that all servers share" in first.output)
+    assert not workspace.events("checkpoint")
+
+
+def without_shared_storage(workspace, *arguments):
+    """Starts two nodes, on which the path of the checkpoints leads to different directories."""
+    flags = "--servers 2 --workers 2 --host 127.0.0.1 --checkpoints /proc/self/cwd"
+    nodes = []
+    for rank in range(2):
+        (workspace.path / f"node-{rank}").mkdir()
+        (workspace.path / f"node-{rank}/script.py").symlink_to("../script.py")
+        node = workspace.enter_context(Workspace(workspace.path / f"node-{rank}"))
+        nodes.append(
+            node.start(
+                "windlass", "join", "../run", *flags.split(), *arguments, env={"WINDLASS_RANK": str(rank)}
+            )
+        )
+    return nodes
