@@ -266,6 +266,9 @@ class Pushing(Strategy):
         before, now = self._snapshot_position, self.progress.position(place)
         if self.progress.target is not None or self.is_over or self._pushed_position.steps != now.steps:
             return
+        if self.client.is_ending():
+            # A snapshot that is newer than the final checkpoint could make the resumed script skip steps.
+            return
         # What the script does once per epoch, such as stepping a scheduler, is never more than a push old.
         is_new_epoch = now.epochs != before.epochs or place == Place.LOOP and not self._counts_steps()
         if is_new_epoch or now.steps != before.steps and self._local.is_snapshot_due:
