@@ -33,7 +33,9 @@ def isolate() -> None:
         flags = ["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
         os.execvp("unshare", ["unshare", *flags, sys.executable, *sys.argv])
     # OpenMP registers in /dev/shm by process id, which is unique only within the namespace.
-    _run("mount -t tmpfs none /run", "mount -t tmpfs none /dev/shm", "mount --bind /dev/null /etc/resolv.conf")
+    _run(
+        "mount -t tmpfs none /run", "mount -t tmpfs none /dev/shm", "mount --bind /dev/null /etc/resolv.conf"
+    )
 
 
 def address(node: int) -> str:

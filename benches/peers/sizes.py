@@ -8,6 +8,7 @@ Requires Linux, root, iproute2 and PyTorch.
 """
 
 import argparse
+import json
 import os
 import re
 import statistics
@@ -92,6 +93,7 @@ CASES = {
     "long-link": _long_link(0),
     "loss-0.1": _long_link(0.1),
     "loss-1": _long_link(1),
+    "slow-link": Case(2, Network(2, 10, 80), [ONE_SERVER], steps=3),
     "shared-10": _shared_link(10),
     "shared-100": _shared_link(100),
     "server-nodes": Case(
@@ -177,6 +179,10 @@ def measure(case: Case, system: System) -> dict[str, float]:
         figures = (train_beside_tcp if case.has_competitor else train)(case, system, Path(directory))
         if case.network.round_trip_ms:
             figures["of bytes dropped"] = networks.dropped_fraction()
+        if case.network.round_trip_ms and system != DDP:
+            # QUIC retransmits what it declares lost, whether or not the link has dropped it.
+            status = json.loads(Path(directory, "run/last-status.json").read_text())["status"]
+            figures["of worker 1's packets resent"] = status["workers"][1]["packet_loss"]
     return figures
 
 
