@@ -24,7 +24,7 @@ def test_a_push_does_not_block_and_its_reply_is_mixed_in(workspace):
     after_step = """
     if (rank, step) == (0, 3): pathlib.Path("returned").touch()
     while not os.path.exists("returned") and rank == 1: time.sleep(0.01)
-    while threading.active_count() > 1: time.sleep(0.001)
+    while sum(not thread.daemon for thread in threading.enumerate()) > 1: time.sleep(0.001)
     """
     flags = "--workers 2 --mode diloco --sync-every 3 --in-flight 2 --push-codec f32 --pull-codec f32"
     targets = [[1, 2], [3, -4]]

@@ -317,3 +317,32 @@ async fn a_run_that_has_ended_is_not_joined_again() {
     };
     both(server, worker).await;
 }
+
+#[tokio::test]
+async fn a_run_that_was_ending_is_no_longer_once_it_has_resumed() {
+    for (lineage, is_ending) in [(0, true), (1, false)] {
+        let (scene, endpoint) = Scene::new(2, Limits::default());
+        let server = async {
+            let mut life = admit(&scene, &endpoint, 1, from(0, 0)).await;
+            life.answer_first(&scene, 0, 1.0).await;
+            life.is_pushed(1, 0, 0, 0).await;
+            life.control.say(Body::Ending).await;
+            end(&mut life, End::Coordinator).await;
+            let (connection, control) = welcome(&scene, &endpoint, (lineage, 2), from(0, 0)).await;
+            let mut life = open(control, vec![connection], [0, 0]).await;
+            if is_ending {
+                life.is_pushed(2, 0, 0, 0).await;
+                life.apply(&scene, 0, 1, 2.0).await;
+            } else {
+                life.answer_first(&scene, 0, 2.0).await;
+            }
+            life
+        };
+        let worker = async {
+            let (mut client, mut values) = begun(&scene).await;
+            push_pull(&mut client, &mut values).await.unwrap();
+            assert_eq!(client.watch().is_ending(), is_ending);
+        };
+        both(server, worker).await;
+    }
+}

@@ -23,6 +23,8 @@ pub const TAG_BYTES_MAX: usize = 1024;
 /// Most chunks of one worker and group that a shard holds or has answered without an acknowledgment. This bounds
 /// a shard's memory, whatever the length of a call.
 pub const WINDOW_MAX: u32 = 256;
+/// Most bytes in such a window, after decoding. Large chunks therefore have a shorter window.
+pub const WINDOW_BYTES_MAX: usize = 32 << 20;
 /// Positive weights lie in this range, so that their sum is a normal f32.
 pub const WEIGHT_RANGE: std::ops::RangeInclusive<f64> = 1e-30..=1e30;
 
@@ -143,7 +145,7 @@ pub struct Chunk {
     pub index: u32,
     /// The worker has this shard's answers to all chunks before this index, so the shard may free them.
     pub answered_below: u32,
-    /// The most chunks that the worker has in flight to this shard, up to [`WINDOW_MAX`].
+    /// The most chunks that the worker has in flight to this shard, up to [`WINDOW_MAX`] and [`WINDOW_BYTES_MAX`].
     pub window: u32,
     /// The weight in the mean. With 0 the chunk carries no elements.
     pub weight: f64,
@@ -214,6 +216,10 @@ impl Chunk {
             || self.opaque.bytes > CHUNK_BYTES_MAX
         {
             "the chunk is too large".to_owned()
+        } else if u64::from(self.window) * (4 * self.elements()).max(self.opaque.bytes.into())
+            > WINDOW_BYTES_MAX as u64
+        {
+            format!("a window of {} such chunks is over the limit of {WINDOW_BYTES_MAX} bytes", self.window)
         } else if !self.segments.iter().all(|segment| segment.elements > 0 && is_sized(segment)) {
             format!("a segment has the wrong length for {codec}")
         } else if let &Operation::Combine { element, reduction, .. } = operation
@@ -268,5 +274,35 @@ impl ChunkResult {
     pub fn payload_bytes(&self) -> u64 {
         let opaque: u64 = self.opaque.iter().map(|(_, opaque)| u64::from(opaque.bytes)).sum();
         u64::from(self.mean_bytes) + opaque
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_window_is_limited_in_chunks_and_in_bytes() {
+        let is_accepted = |(window, elements, opaque_bytes): (u32, u32, u32)| {
+            let group =
+                Group { id: GroupId::WORLD, members: vec![WorkerId(0)], on_finished: OnFinished::Skip };
+            let operation = Operation::Mean { elements: elements.into(), tensors: None };
+            let chunk = Chunk {
+                call: Call { group, id: CallId::default(), tag: String::new(), operation },
+                index: 0,
+                answered_below: 0,
+                window,
+                weight: 1.0,
+                is_finite: true,
+                segments: vec![Segment { elements, bytes: 4 * elements }],
+                opaque: Opaque { bytes: opaque_bytes, total: opaque_bytes.into() },
+                work: None,
+                step: Step(0),
+                timeout_us: None,
+            };
+            chunk.check(WorkerId(0), Codecs::default()).is_ok()
+        };
+        assert_eq!([(256, 1 << 15, 0), (64, 1 << 17, 0), (64, 1, 1 << 19)].map(is_accepted), [true; 3]);
+        assert_eq!([(257, 1, 0), (65, 1 << 17, 0), (65, 1, 1 << 19)].map(is_accepted), [false; 3]);
     }
 }

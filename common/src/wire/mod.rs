@@ -16,7 +16,8 @@ use crate::ids::{Incarnation, Lineage, MembershipVersion, RunId, WorkerId};
 pub use crate::codec::Codec;
 pub use collective::{
     CHUNK_BYTES_MAX, CHUNK_ELEMENTS_MAX, Call, CallId, CallWork, Chunk, ChunkResult, Group, NOTE_BYTES_MAX,
-    OnFinished, Opaque, Operation, SEGMENTS_MAX, Segment, Signals, TAG_BYTES_MAX, WEIGHT_RANGE, WINDOW_MAX,
+    OnFinished, Opaque, Operation, SEGMENTS_MAX, Segment, Signals, TAG_BYTES_MAX, WEIGHT_RANGE,
+    WINDOW_BYTES_MAX, WINDOW_MAX,
 };
 pub use message::{
     Begins, Body, Entry, Header, METRICS_MAX, Member, Meter, Moments, Order, Outcome, Part, Pull, Push,

@@ -183,15 +183,9 @@ impl Work {
             log.sync_data().map_err(|e| format!("could not sync the event log: {e}"))?;
         }
         write_manifest(&*self.store, manifest).map_err(|e| e.to_string())?;
-        // This comes after the write, which makes a network file system refresh its view of the directory.
-        let stored = BTreeSet::from_iter(self.store.list().map_err(|error| error.to_string())?);
-        if let Some(file) = manifest.files.iter().find(|file| !stored.contains(&file.name)) {
-            for name in
-                stored.iter().filter(|name| Path::new(name).parent() == Path::new(&file.name).parent())
-            {
-                self.store.delete(name).map_err(|error| error.to_string())?;
-            }
-            return Err(format!("server 0 cannot see {}; {SHARE_HINT}", file.name));
+        let names = manifest.files.iter().map(|file| file.name.as_str());
+        if let Some(name) = discard_if_incomplete(&*self.store, names).map_err(|error| error.to_string())? {
+            return Err(format!("server 0 cannot see {name}; {SHARE_HINT}"));
         }
         self.pruner.written(manifest.number);
         // The checkpoint is complete all the same. Removing old ones is tried again with the next.
@@ -199,5 +193,65 @@ impl Work {
             tracing::warn!(%error, "could not delete old checkpoints");
         }
         Ok(())
+    }
+}
+
+/// If a file of one checkpoint is missing, deletes the rest of that checkpoint, and returns the file's name.
+fn discard_if_incomplete<'a>(
+    store: &dyn Store,
+    names: impl Iterator<Item = &'a str>,
+) -> Result<Option<&'a str>, StoreError> {
+    let listed = BTreeSet::from_iter(store.list()?);
+    // A network file system may have cached its listing, so only a failed read proves that a file is missing.
+    let mut unlisted = names.filter(|name| !listed.contains(*name));
+    let missing = unlisted.find(|name| matches!(store.read(name), Err(StoreError::Missing { .. })));
+    if let Some(directory) = missing.map(|name| Path::new(name).parent()) {
+        let mut siblings = listed.iter().filter(|name| Path::new(name).parent() == directory);
+        siblings.try_for_each(|name| store.delete(name))?;
+    }
+    Ok(missing)
+}
+
+#[cfg(test)]
+mod tests {
+    use windlass_checkpoint::LocalStore;
+
+    use super::*;
+
+    /// A store whose listing lacks the file `2/b`.
+    #[derive(Debug)]
+    struct StaleListing(LocalStore);
+
+    impl Store for StaleListing {
+        fn put(&self, name: &str, parts: &[&[u8]]) -> Result<(), StoreError> {
+            self.0.put(name, parts)
+        }
+
+        fn read(&self, name: &str) -> Result<Vec<u8>, StoreError> {
+            self.0.read(name)
+        }
+
+        fn list(&self) -> Result<Vec<String>, StoreError> {
+            Ok(self.0.list()?.into_iter().filter(|name| name != "2/b").collect())
+        }
+
+        fn delete(&self, name: &str) -> Result<(), StoreError> {
+            self.0.delete(name)
+        }
+
+        fn place(&self) -> String {
+            self.0.place()
+        }
+    }
+
+    #[test]
+    fn a_checkpoint_is_discarded_only_if_a_file_is_really_missing() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = StaleListing(LocalStore::new(directory.path()));
+        let check = || discard_if_incomplete(&store, ["2/a", "2/b"].into_iter()).unwrap();
+        ["1/a", "2/a", "2/b"].into_iter().for_each(|name| store.put(name, &[b"x"]).unwrap());
+        assert_eq!((check(), store.0.list().unwrap().len()), (None, 3));
+        store.delete("2/b").unwrap();
+        assert_eq!((check(), store.0.list().unwrap()), (Some("2/b"), vec!["1/a".to_owned()]));
     }
 }

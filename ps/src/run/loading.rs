@@ -1,11 +1,12 @@
 //! Keeps the other processes waiting while a server reads a checkpoint, which can outlast their timeouts.
 
+use std::convert::Infallible;
 use std::thread;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use windlass_common::plan::Plan;
 use windlass_transport::{Endpoint, Incoming};
 
@@ -26,15 +27,16 @@ pub(crate) fn while_loading<T>(
     let (loading, mut loaded) = oneshot::channel::<()>();
     let keep_waiting = move || {
         let reporting = async {
+            let began = Instant::now();
             // A report is never dropped halfway, because that would break its stream.
-            while timeout(REPORT_INTERVAL, &mut loaded).await.is_err() {
+            while timeout(REPORT_INTERVAL, &mut loaded).await.is_err() && began.elapsed() < limit {
                 report().await;
             }
         };
         runtime.block_on(async {
             tokio::select! {
                 () = reporting => {}
-                _ = timeout(limit, defer_connections(endpoint)) => {}
+                never = defer_connections(endpoint) => match never {}
             }
         });
     };
@@ -47,9 +49,10 @@ pub(crate) fn while_loading<T>(
     })
 }
 
-async fn defer_connections(endpoint: &Endpoint) {
+async fn defer_connections(endpoint: &Endpoint) -> Infallible {
     sleep(REPORT_INTERVAL).await;
     while let Some(incoming) = endpoint.accept().await {
         incoming.spawn(Incoming::defer);
     }
+    std::future::pending().await
 }

@@ -181,6 +181,7 @@ impl ControlStream {
         let (host, assigned) = watch::channel(AssignedClients { membership: envelope.membership, clients });
         let sampling = Arc::default();
         let (answer, answers) = mpsc::unbounded_channel();
+        run.set_lineage(envelope.lineage);
         run.is_stopping.fetch_or(welcome.stage.is_stopping, Ordering::Relaxed);
         let listeners = Listeners { tell, host, answers: answer, run: Arc::clone(run) };
         tokio::spawn(listen(receiver, buffer, silence, Arc::clone(&sampling), listeners));

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
-use windlass_common::ids::Stage;
+use windlass_common::ids::{Lineage, Stage};
 
 use super::error::ClientError;
 
@@ -25,6 +25,7 @@ pub struct RunWatch {
     pub(super) is_stopping: AtomicBool,
     /// Whether all workers restart when one process is lost, so that this one never rejoins.
     pub(super) restarts_together: AtomicBool,
+    lineage: AtomicU32,
     stage: AtomicU32,
     departure: Mutex<Option<Departure>>,
     departed: Condvar,
@@ -65,6 +66,13 @@ impl RunWatch {
 
     pub(super) fn has_rolled_back(&self) -> bool {
         *self.departure.lock() == Some(Departure::RolledBack)
+    }
+
+    /// Notes the lineage that the client has joined. A new one is a run that has resumed, and so is not ending.
+    pub(super) fn set_lineage(&self, lineage: Lineage) {
+        if self.lineage.swap(lineage.0, Ordering::Relaxed) != lineage.0 {
+            self.is_ending.store(false, Ordering::Relaxed);
+        }
     }
 
     pub(super) fn set_stage(&self, stage: Stage) {

@@ -216,7 +216,7 @@ fn each_wait_is_known() {
         Some(rest.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect::<String>())
     };
     let found: BTreeSet<String> = sources.iter().flat_map(|s| s.lines()).filter_map(of_line).collect();
-    let by_deadline = ["connect", "connect_to", "shutdown", "finish", "resolve", "received"];
+    let by_deadline = ["connect", "connect_to", "shutdown", "finish", "defer", "resolve", "received"];
     let by_patience =
         ["send", "send_changes", "begin", "chunk", "header", "payload", "changes", "skip_payload"];
     let by_connection = ["accept", "accept_stream", "open_stream", "closed"];

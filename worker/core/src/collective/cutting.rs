@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use windlass_common::codec::Codec;
 use windlass_common::placement::BLOCK;
-use windlass_common::wire::{CHUNK_ELEMENTS_MAX, NOTE_BYTES_MAX, SEGMENTS_MAX, WINDOW_MAX};
+use windlass_common::wire::{CHUNK_ELEMENTS_MAX, NOTE_BYTES_MAX, SEGMENTS_MAX, WINDOW_BYTES_MAX};
 
 /// The elements in a usual chunk, which are 128 KiB in f32. It stays in a core's cache, and on a slow link the first
 /// result comes back early.
@@ -18,8 +18,6 @@ const NEAR_WINDOW: u32 = 16;
 const SERVER_WINDOW_MIN: u32 = 4;
 /// The most for one nearby server. That is up to half of a connection's window, so other streams always have room.
 const NEAR_SERVER_WINDOW_MAX: u32 = 8;
-/// The most that a distant server holds for one member, after decoding.
-const WINDOW_BYTES_MAX: usize = WINDOW_MAX as usize * 4 * ELEMENTS;
 const LINK_BYTES_PER_S: f64 = 1e9 / 8.0;
 
 /// The sizes of chunks, and how many are in flight.
