@@ -110,28 +110,24 @@ fn shares(path: Path, controllers: &[CongestionControl], warm_up_s: u64, measure
 /// Plays ten steps of training, in each of which the server returns 8 MiB chunk by chunk. Returns the fraction of the
 /// link's rate that they reach, and the fraction of all bytes that is dropped.
 fn train(path: Path, controller: CongestionControl) -> (f64, f64) {
-    train_with(path, controller, 16)
-}
-
-/// The same with this many chunks in a step.
-fn train_with(path: Path, controller: CongestionControl, chunks: usize) -> (f64, f64) {
     const STEPS: usize = 10;
+    const CHUNKS: usize = 16;
     path.play(async |network| {
         let (opened, accepted) = connect(&network, &[controller]).await.remove(0);
         let (mut sender, mut receiver) = opened.open_stream(Priority::Normal).await.unwrap();
         let serving = async {
             let (mut sender, mut receiver) = accepted.accept_stream().await.unwrap();
-            for _ in 0..STEPS * chunks {
+            for _ in 0..STEPS * CHUNKS {
                 receive_chunk(&mut receiver).await;
                 send_chunk(&mut sender).await;
             }
         };
         let training = async {
             for _ in 0..STEPS {
-                for _ in 0..chunks {
+                for _ in 0..CHUNKS {
                     send_chunk(&mut sender).await;
                 }
-                for _ in 0..chunks {
+                for _ in 0..CHUNKS {
                     receive_chunk(&mut receiver).await;
                 }
             }
@@ -141,7 +137,7 @@ fn train_with(path: Path, controller: CongestionControl, chunks: usize) -> (f64,
         let sent = network.sent();
         let dropped: usize = sent.iter().filter(|sent| sent.fate == Fate::Lost).map(|sent| sent.bytes).sum();
         (
-            (STEPS * chunks * CHUNK) as f64 / began.elapsed().as_secs_f64() / path.bytes_per_s(),
+            (STEPS * CHUNKS * CHUNK) as f64 / began.elapsed().as_secs_f64() / path.bytes_per_s(),
             dropped as f64 / sent.iter().map(|sent| sent.bytes).sum::<usize>() as f64,
         )
     })
@@ -162,9 +158,9 @@ fn random_loss_barely_slows_training_and_little_is_sent_twice() {
 
 #[test]
 fn little_is_sent_twice_on_very_slow_links() {
-    for (mbit, queue) in [(0.5, 1.0), (1.0, 1.0), (2.0, 1.0), (2.0, 0.25), (10.0, 0.25)] {
-        let (speed, dropped) = train_with(Path { mbit, queue, ..WAN }, Tolerant, 2);
-        println!("{mbit} Mbit/s, queue {queue}: {speed} {dropped}");
+    for (mbit, queue) in [(1.0, 1.0), (2.0, 1.0), (10.0, 0.25)] {
+        let (_, dropped) = train(Path { mbit, queue, ..WAN }, Tolerant);
+        assert!(dropped < 0.1, "{mbit} Mbit/s, queue {queue}: {dropped}");
     }
 }
 
