@@ -37,6 +37,12 @@ class Skipping(Plain):
         x = self.b(x) if x.sum() > 0 else x
         return self.c(x) if step % 2 else x
 
+class LateReentrant(Plain):
+    # The last layer is unused at first, and then hidden from the graph.
+    def forward(self, x, step):
+        x = self.b(self.a(x).tanh())
+        return self.b(checkpoint(self.c, x, use_reentrant=True)) if step > 2 else x
+
 class Transposed(Plain):
     def __init__(self):
         super().__init__()
@@ -73,8 +79,8 @@ def train(kind, ranks, micro_batches):
         windlass.torch.finish(model)
     return torch.cat([p.detach().flatten() for p in model.parameters()])
 
-kinds = Plain, Aliased, Reentrant, Skipping, Transposed, Hooked, Logging
-for kind, micro_batches in [(Plain, 2), *((kind, 1) for kind in kinds)]:
+kinds = Plain, Aliased, Reentrant, Skipping, LateReentrant, Transposed, Hooked, Logging
+for kind, micro_batches in [(Plain, 2), *((kind, 1) for kind in kinds), (Skipping, 2)]:
     found, expected = (train(kind, ranks, micro_batches) for ranks in ([windlass.rank()], [0, 1]))
     torch.testing.assert_close(found, expected, atol=2e-6, rtol=0, msg=lambda text: f"{kind}: {text}")
 """
@@ -116,6 +122,12 @@ def test_unusual_backward_passes_match_one_process(workspace):
 def test_a_mean_arrives_during_the_backward_pass(workspace, flags, seconds, gradient):
     workspace.train(LOOP + WATCHED.format(seconds=seconds), f"--workers 2 {flags}")
     assert f"during the backward pass: {gradient}" in workspace.log(0)
+
+
+def test_an_unused_parameter_does_not_hold_back_the_others(workspace):
+    loop = LOOP.replace("optimizer =", "last.unused = nn.Parameter(torch.ones(3))\noptimizer =")
+    workspace.train(loop + WATCHED.format(seconds=30) + "assert last.unused.grad is None", "--workers 2")
+    assert "during the backward pass: 6.0" in workspace.log(0)
 
 
 @pytest.mark.parametrize("codec", ["int8", pytest.param("topk:0.01", marks=pytest.mark.slow)])

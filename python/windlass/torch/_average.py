@@ -63,7 +63,7 @@ class AverageTraining(Training):
         self._advanced.add(loader)
         super().on_batch(loader, batch)
 
-    def backward(self, run_backward: Callable[[], None], loss: float | None) -> None:
+    def backward(self, run_backward: Callable[[], None], roots: Any, loss: float | None) -> None:
         self.strategy.prepare()
         parameters = self.replica.parameters().values()
         before = [(p.grad, None if p.grad is None else p.grad._version) for p in parameters]
@@ -73,7 +73,7 @@ class AverageTraining(Training):
             run_backward()
         else:
             exchange = self._early.run(
-                run_backward, self._trained(), lambda: self._begin(self._weight(), loss)
+                run_backward, roots, self._trained(), lambda: self._begin(self._weight(), loss)
             )
         pairs = zip(parameters, before, strict=True)
         if exchange is None and all(

@@ -2,16 +2,20 @@
 
 import functools
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
+from torch.autograd.function import BackwardCFunction
 
 from .._errors import refused
 from ._exchange import Exchange, owns_memory
 
 # A smaller model is exchanged in one or two chunks, so there is nothing to overlap.
 ELEMENTS_MIN = 1 << 18
+
+# A parameter's gradient, and the version of that tensor.
+_State = tuple[torch.Tensor | None, int]
 
 
 class EarlySending:
@@ -25,10 +29,13 @@ class EarlySending:
         self._is_enabled = is_enabled
         # The names of the parameters whose gradients have been observed.
         self._observed: set[str] = set()
+        # Whether a backward pass has left a parameter out, so that searching the graph is worth its time.
+        self._has_unused = False
 
     def run(
         self,
         run_backward: Callable[[], None],
+        roots: Any,
         parameters: Mapping[str, Any],
         begin: Callable[[], Exchange],
     ) -> Exchange | None:
@@ -43,12 +50,13 @@ class EarlySending:
             run_backward()
             return None
         names, tensors = list(parameters), list(parameters.values())
+        unused = _unreachable(roots, tensors) if self._has_unused else set()
         # Adding to a gradient also changes any other that shares its memory.
         may_send = [
-            name in self._observed and (p.grad is None or owns_memory(p.grad))
-            for name, p in parameters.items()
+            (name in self._observed or index in unused) and (p.grad is None or owns_memory(p.grad))
+            for index, (name, p) in enumerate(parameters.items())
         ]
-        backward = _Backward(may_send, begin)
+        backward = _Backward(may_send, begin, {index: _state_of(tensors[index]) for index in unused})
         hooks = [
             parameter.register_post_accumulate_grad_hook(functools.partial(backward.on_gradient, index))
             for index, parameter in enumerate(tensors)
@@ -61,7 +69,7 @@ class EarlySending:
         changed = [
             index
             for index, (gradient, version) in backward.computed.items()
-            if tensors[index].grad is not gradient or gradient._version != version
+            if tensors[index].grad is not gradient or gradient is not None and gradient._version != version
         ]
         if changed and backward.exchange is not None and min(changed) < backward.exchange.sent:
             raise refused(
@@ -69,33 +77,59 @@ class EarlySending:
                 hint="pass `--no-overlap`, which sends the gradients after the backward pass",
             )
         self._is_enabled = not changed
-        self._observed.update(names[index] for index in backward.computed)
+        computed = backward.computed.keys() - unused
+        self._observed.update(names[index] for index in computed)
+        self._has_unused |= len(computed) < len(names)
         return backward.exchange
 
 
 class _Backward:
     """The gradients of one backward pass."""
 
-    def __init__(self, may_send: list[bool], begin: Callable[[], Exchange]) -> None:
+    def __init__(
+        self, may_send: list[bool], begin: Callable[[], Exchange], unused: dict[int, _State]
+    ) -> None:
         self._may_send, self._begin = may_send, begin
-        # Each gradient as it was first computed, with its version.
-        self.computed: dict[int, tuple[torch.Tensor, int]] = {}
+        # Each gradient as it was first computed. That of an unused parameter is final from the start.
+        self.computed = unused
         self.exchange: Exchange | None = None
         # Autograd calls hooks from one thread per device.
         self._lock = threading.Lock()
 
     def on_gradient(self, index: int, parameter: torch.Tensor) -> None:
         """Sends the gradients that no longer wait for an earlier one."""
-        if (gradient := parameter.grad) is None:
+        if parameter.grad is None:
             return
         with self._lock:
-            self.computed.setdefault(index, (gradient, gradient._version))
+            self.computed.setdefault(index, _state_of(parameter))
             sent = ready = 0 if self.exchange is None else self.exchange.sent
             while ready in self.computed and self._may_send[ready]:
                 ready += 1
             if ready > sent:
                 self.exchange = self.exchange or self._begin()
                 self.exchange.send(ready)
+
+
+def _state_of(parameter: torch.Tensor) -> _State:
+    return parameter.grad, 0 if parameter.grad is None else parameter.grad._version
+
+
+def _unreachable(roots: Any, parameters: Sequence[torch.Tensor]) -> set[int]:
+    """Returns the indices of the parameters that a backward pass from these tensors is certain to skip."""
+    roots = roots if isinstance(roots, list | tuple) else [roots]
+    pending: list[Any] = [getattr(root, "grad_fn", None) for root in roots]
+    seen, reached = set(pending), set()
+    while pending:
+        node = pending.pop()
+        # A custom function may run a backward pass of its own, as reentrant checkpointing does.
+        if node is None or isinstance(node, BackwardCFunction):
+            return set()
+        if (leaf := getattr(node, "variable", None)) is not None:
+            reached.add(id(leaf))
+        following = {child for child, _ in node.next_functions if child is not None} - seen
+        seen |= following
+        pending += following
+    return {index for index, parameter in enumerate(parameters) if id(parameter) not in reached}
 
 
 def _has_hooks(parameter: torch.Tensor) -> bool:

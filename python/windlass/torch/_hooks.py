@@ -23,7 +23,7 @@ _SUM = 2
 class RankObserver(Protocol):
     """What follows a script that has opened a process group, in place of a `Training`."""
 
-    def backward(self, run_backward: Callable[[], None], loss: float | None) -> None: ...
+    def backward(self, run_backward: Callable[[], None], roots: Any, loss: float | None) -> None: ...
     def after_step(self, optimizer: Optimizer) -> None: ...
     def before_load(self, module: nn.Module) -> None: ...
 
@@ -87,7 +87,7 @@ def _on_backward(run_backward: Callable[[], None], tensors: Any) -> None:
         _check_reduction(tensors, training)
     _is_in_backward = True
     try:
-        observer.backward(run_backward, loss_of(tensors))
+        observer.backward(run_backward, tensors, loss_of(tensors))
     finally:
         _is_in_backward = False
     if training is not None:

@@ -56,8 +56,8 @@ class Training:
         examples, self._uncounted_examples = self._uncounted_examples, 0
         return examples if self._has_loader else 1
 
-    def backward(self, run_backward: Callable[[], None], loss: float | None) -> None:
-        """Runs a backward pass."""
+    def backward(self, run_backward: Callable[[], None], roots: Any, loss: float | None) -> None:
+        """Runs a backward pass, which starts at the tensor or tensors `roots`."""
         self.strategy.prepare()
         run_backward()
         self._loss = loss

@@ -42,7 +42,7 @@ class Trainer(abc.ABC):
         self.latest = [model] if self._has_run_backward else [*self.latest, model]
         self._has_run_backward = False
 
-    def backward(self, run_backward: Callable[[], None], loss: float | None) -> None:
+    def backward(self, run_backward: Callable[[], None], roots: Any, loss: float | None) -> None:
         """Runs a backward pass."""
         waits = self.link.waits
         waits.last_future = None
