@@ -239,11 +239,13 @@ class Updates(Pushing):
         if self._local_steps or self._syncs_in_background:
             return None
         self._check_constants()
-        edits = self.variables.pack(self.replica, self.variables.empty())
-        edits[edits == self.base] = np.nan
-        for name in (*self._constant_names(), *self.variables.statistics):
-            edits[self.variables.places[name]] = np.nan
-        return None if np.isnan(edits).all() else edits
+        # No push follows, so its buffer is free. One variable at a time needs no mask of the whole model.
+        edits, has_edits = self.variables.pack(self.replica, self._delta), False
+        ignored = {*self._constant_names(), *self.variables.statistics}
+        for name, place in self.variables.places.items():
+            np.copyto(edits[place], np.nan, where=name in ignored or edits[place] == self.base[place])
+            has_edits = has_edits or not np.isnan(edits[place]).all()
+        return edits if has_edits else None
 
     def _push_remainder(self) -> None:
         # Weights that the script has loaded since then supersede its last local steps.
