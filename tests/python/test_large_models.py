@@ -159,3 +159,19 @@ def test_a_run_that_cannot_fit_is_rejected_at_the_start(workspace):
     flags = "--data data.csv --model mlp:1-40000-40000-2 --mode async --servers 4 --workers 500".split()
     stderr = workspace.run("windlass", "train", *flags, code=6).stderr
     assert re.search(r"needs at least .* of memory on this node \(4 servers of .* 500 workers of", stderr)
+
+
+@on_linux
+def test_every_node_checks_that_its_script_fits(workspace):
+    # Only on rank 1, the adapter reports that training will take a petabyte.
+    script = """
+    import numpy as np, windlass
+    from windlass._replica import HostBytes, Replica
+    Replica.host_bytes = lambda *_, **__: HostBytes(added=10**15 * windlass.rank())
+    run = windlass.join({"w": np.zeros(2)})
+    for _ in range(100):
+        run.share(run.arrays(), examples=1)
+    run.finish()
+    """
+    _, second = workspace.join(script, "--servers 1")
+    assert re.search(r"needs at least .* of memory on this node \(1 worker of", second.finish(6).stderr)

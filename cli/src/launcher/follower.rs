@@ -48,8 +48,10 @@ pub(crate) async fn follow(
     let (mut processes, plan) = set_up(config, &directory, node, options, interrupts).await?;
     let shared = node.shares_directory().then_some(&*directory);
     let launch_id = node.rank.launch_id.as_deref();
+    let too_large = script_does_not_fit(&processes, &plan);
     let result = tokio::select! {
         result = supervise(&mut processes, shared) => result,
+        failure = too_large => Err(failure),
         () = interrupts.next() => Err(interrupted()),
         result = shared::wait_for_summary(&directory), if shared.is_some() => result,
         failure = shared::wait_for_failure(&directory, launch_id), if shared.is_some() => Err(failure),
@@ -112,8 +114,9 @@ async fn set_up(
         }
     }
     let mut spec = node.spec(directory, plan.cluster.servers)?;
-    let workers = u32::from(node.worker().is_some());
-    memory_check::check(&plan, None, spec.roles.len() as u32 - workers, workers)?;
+    let servers = spec.roles.len() as u32 - u32::from(node.worker().is_some());
+    // A script's worker is checked once it has declared its model.
+    memory_check::check(&plan, None, servers, u32::from(node.worker().is_some() && script.is_none()))?;
     if node.worker().is_some() {
         spec.data = config.data_path()?;
     }
@@ -137,6 +140,21 @@ async fn expected_plan(
     }
     let config = config.clone();
     interrupts.run_blocking(move || Ok(config.plan("run", None)?.plan)).await
+}
+
+/// Resolves if this rank's script declares a model for which the node has too little memory.
+fn script_does_not_fit<'a>(processes: &Processes, plan: &'a Plan) -> impl Future<Output = Failure> + use<'a> {
+    let declared = processes.script.as_ref().map(Script::declared_model);
+    let servers = processes.roles().iter().filter(|role| matches!(role, Role::Server(_))).count() as u32;
+    async move {
+        if let Some(declared) = declared
+            && let Some(model) = declared.await
+            && let Err(failure) = memory_check::check_running(plan, &model, servers)
+        {
+            return failure;
+        }
+        std::future::pending().await
+    }
 }
 
 /// Returns when the processes are no longer needed.

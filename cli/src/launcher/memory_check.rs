@@ -26,6 +26,23 @@ struct NodeMemory {
 /// # Errors
 /// If they need more than the node has.
 pub(super) fn check(plan: &Plan, script: Option<&ModelSpec>, servers: u32, workers: u32) -> Outcome<()> {
+    check_with(plan, script, (servers, workers), 0)
+}
+
+/// The same for a node whose servers were started before its worker had declared the model.
+///
+/// # Errors
+/// If they need more than the node has.
+pub(super) fn check_running(plan: &Plan, script: &ModelSpec, servers: u32) -> Outcome<()> {
+    check_with(plan, Some(script), (servers, 1), servers)
+}
+
+fn check_with(
+    plan: &Plan,
+    script: Option<&ModelSpec>,
+    (servers, workers): (u32, u32),
+    running_servers: u32,
+) -> Outcome<()> {
     let Some(node) = NodeMemory::read(Path::new("/")) else { return Ok(()) };
     let floor = MemoryFloor::of(plan, script)?;
     let needed = floor
@@ -52,7 +69,10 @@ pub(super) fn check(plan: &Plan, script: Option<&ModelSpec>, servers: u32, worke
     }
     // A script's workers are running already, and their parameters are no longer counted as available.
     let held = script.map_or(0, |script| script.host_bytes.now.saturating_mul(workers.into()));
-    let available = node.available.saturating_add(held);
+    let available = node
+        .available
+        .saturating_add(held)
+        .saturating_add(floor.server.saturating_mul(running_servers.into()));
     if needed > available {
         remark(&format!("warning: {need}, but only {} is available", bytes(available as f64)));
     }

@@ -206,7 +206,13 @@ impl Script {
 
     /// The number of parameters in the script's model, or 0 until it has declared one.
     pub(super) fn declared_parameters(&self) -> u64 {
-        self.requests.declared_parameters()
+        self.requests.model().borrow().as_ref().and_then(ModelSpec::parameter_count).unwrap_or(0)
+    }
+
+    /// Resolves when a process on this node has declared its model.
+    pub(super) fn declared_model(&self) -> impl Future<Output = Option<ModelSpec>> + use<> {
+        let mut model = self.requests.model();
+        async move { model.wait_for(Option::is_some).await.ok()?.clone() }
     }
 
     /// Whether the process in this role has asked to be restarted once it has exited.

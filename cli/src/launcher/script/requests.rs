@@ -14,6 +14,7 @@ use windlass_common::plan::Cluster;
 use windlass_transport::Role;
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::config::ModelSpec;
 use crate::launcher::children::log_file;
 use crate::ui::remark;
 
@@ -43,6 +44,8 @@ pub(super) struct Requests {
     /// The hashes of the warnings that have been shown.
     shown: Mutex<BTreeSet<u64>>,
     processes: Mutex<BTreeMap<Role, History>>,
+    /// The model that was last declared.
+    model: watch::Sender<Option<ModelSpec>>,
 }
 
 #[derive(Debug, Default)]
@@ -53,8 +56,6 @@ struct History {
     restarts: u32,
     /// The processes that have been started in this role.
     starts: u32,
-    /// The size of the model that was last declared.
-    parameters: u64,
     /// Whether the latest one has declared its model.
     has_declared: watch::Sender<bool>,
 }
@@ -66,7 +67,8 @@ impl Requests {
         let explained =
             restarts.saturating_mul(cluster.workers + cluster.servers).saturating_add(cluster.workers);
         let restarts_max = explained.saturating_add(SPARE_RESTARTS);
-        Self { run: run.to_owned(), restarts_max, shown: Mutex::default(), processes: Mutex::default() }
+        let (shown, processes, model) = Default::default();
+        Self { run: run.to_owned(), restarts_max, shown, processes, model }
     }
 
     /// Records that a process is about to start.
@@ -76,15 +78,13 @@ impl Requests {
         (history.starts, history.has_declared) = (history.starts + 1, watch::Sender::default());
     }
 
-    pub(super) fn on_declaration(&self, role: Role, parameters: u64) {
-        let mut processes = self.processes.lock();
-        let history = processes.entry(role).or_default();
-        history.parameters = parameters;
-        history.has_declared.send_replace(true);
+    pub(super) fn on_declaration(&self, role: Role, model: &ModelSpec) {
+        self.model.send_replace(Some(model.clone()));
+        self.processes.lock().entry(role).or_default().has_declared.send_replace(true);
     }
 
-    pub(super) fn declared_parameters(&self) -> u64 {
-        self.processes.lock().values().map(|history| history.parameters).max().unwrap_or(0)
+    pub(super) fn model(&self) -> watch::Receiver<Option<ModelSpec>> {
+        self.model.subscribe()
     }
 
     /// Resolves when the latest process in this role has declared its model, or has been replaced.

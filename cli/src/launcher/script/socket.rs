@@ -131,7 +131,7 @@ async fn serve(
     // After admission, the parameters would only occupy memory.
     let declarations = declarations.filter(|_| !admissions.borrow().contains_key(&worker));
     let declared = connection.handshake(hello, declarations.is_some()).await?;
-    connection.requests.on_declaration(connection.role, declared.spec.parameter_count().unwrap_or(0));
+    connection.requests.on_declaration(connection.role, &declared.spec);
     if let Some(sender) = declarations {
         let _ = sender.try_send(declared);
     }
