@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 from .._batches import Batch
 from .._strategies import Average
 from . import _registry
-from ._early import EarlySending
+from ._early import EarlySending, gradient_state, has_changed
 from ._exchange import Exchange
 from ._replica import TorchReplica
 from ._training import Closure, Training
@@ -66,7 +66,7 @@ class AverageTraining(Training):
     def backward(self, run_backward: Callable[[], None], roots: Any, loss: float | None) -> None:
         self.strategy.prepare()
         parameters = self.replica.parameters().values()
-        before = [(p.grad, None if p.grad is None else p.grad._version) for p in parameters]
+        before = [gradient_state(parameter) for parameter in parameters]
         is_local = self.is_accumulating and all(batch.is_even for batch in self._current_batches())
         if is_local:
             exchange = None
@@ -75,10 +75,7 @@ class AverageTraining(Training):
             exchange = self._early.run(
                 run_backward, roots, self._trained(), lambda: self._begin(self._weight(), loss)
             )
-        pairs = zip(parameters, before, strict=True)
-        if exchange is None and all(
-            p.grad is old and (old is None or old._version == version) for p, (old, version) in pairs
-        ):
+        if exchange is None and not any(map(has_changed, parameters, before)):
             return
         self._loss, self._has_used_batches = loss, True
         if is_local:

@@ -15,7 +15,7 @@ from ._exchange import Exchange, owns_memory
 ELEMENTS_MIN = 1 << 18
 
 # A parameter's gradient, and the version of that tensor.
-_State = tuple[torch.Tensor | None, int]
+GradientState = tuple[torch.Tensor | None, int]
 
 
 class EarlySending:
@@ -56,7 +56,7 @@ class EarlySending:
             (name in self._observed or index in unused) and (p.grad is None or owns_memory(p.grad))
             for index, (name, p) in enumerate(parameters.items())
         ]
-        backward = _Backward(may_send, begin, {index: _state_of(tensors[index]) for index in unused})
+        backward = _Backward(may_send, begin, {index: gradient_state(tensors[index]) for index in unused})
         hooks = [
             parameter.register_post_accumulate_grad_hook(functools.partial(backward.on_gradient, index))
             for index, parameter in enumerate(tensors)
@@ -66,11 +66,7 @@ class EarlySending:
         finally:
             for hook in hooks:
                 hook.remove()
-        changed = [
-            index
-            for index, (gradient, version) in backward.computed.items()
-            if tensors[index].grad is not gradient or gradient is not None and gradient._version != version
-        ]
+        changed = [index for index, state in backward.computed.items() if has_changed(tensors[index], state)]
         if changed and backward.exchange is not None and min(changed) < backward.exchange.sent:
             raise refused(
                 f"the gradient of {names[min(changed)]} changed during backward() after it had been sent",
@@ -87,7 +83,7 @@ class _Backward:
     """The gradients of one backward pass."""
 
     def __init__(
-        self, may_send: list[bool], begin: Callable[[], Exchange], unused: dict[int, _State]
+        self, may_send: list[bool], begin: Callable[[], Exchange], unused: dict[int, GradientState]
     ) -> None:
         self._may_send, self._begin = may_send, begin
         # Each gradient as it was first computed. That of an unused parameter is final from the start.
@@ -101,7 +97,7 @@ class _Backward:
         if parameter.grad is None:
             return
         with self._lock:
-            self.computed.setdefault(index, _state_of(parameter))
+            self.computed.setdefault(index, gradient_state(parameter))
             sent = ready = 0 if self.exchange is None else self.exchange.sent
             while ready in self.computed and self._may_send[ready]:
                 ready += 1
@@ -110,8 +106,15 @@ class _Backward:
                 self.exchange.send(ready)
 
 
-def _state_of(parameter: torch.Tensor) -> _State:
+def gradient_state(parameter: torch.Tensor) -> GradientState:
+    """Returns what `has_changed` compares a parameter's gradient with."""
     return parameter.grad, 0 if parameter.grad is None else parameter.grad._version
+
+
+def has_changed(parameter: torch.Tensor, state: GradientState) -> bool:
+    """Whether a parameter's gradient has been replaced or modified since it had this state."""
+    gradient, version = gradient_state(parameter)
+    return gradient is not state[0] or version != state[1]
 
 
 def _unreachable(roots: Any, parameters: Sequence[torch.Tensor]) -> set[int]:
