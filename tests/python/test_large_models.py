@@ -1,11 +1,14 @@
 """Memory and timeouts of scripts whose models are large or slow to load."""
 
+import contextlib
 import re
 import sys
+import time
+from pathlib import Path
 
 import numpy as np
 import pytest
-from workspace import requires
+from workspace import TIMEOUT, requires
 
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 
@@ -69,6 +72,21 @@ windlass.torch.finish(model)
 """
 
 
+def peaks_until_exit(launcher):
+    """The highest peak memory in bytes of the launcher and its children, by program."""
+    peaks, deadline = {}, time.monotonic() + TIMEOUT
+    while launcher.poll() is None and time.monotonic() < deadline:
+        # Any process may exit at any time.
+        with contextlib.suppress(OSError):
+            files = Path(f"/proc/{launcher.pid}/task").glob("*/children")
+            for pid in [launcher.pid, *(pid for file in files for pid in file.read_text().split())]:
+                status = Path(f"/proc/{pid}/status").read_text()
+                if found := re.search(r"Name:\s+(\S+).*VmHWM:\s+(\d+)", status, re.DOTALL):
+                    peaks[found[1]] = max(peaks.get(found[1], 0), 1024 * int(found[2]))
+        time.sleep(0.01)
+    return peaks
+
+
 def test_a_script_may_load_for_longer_than_the_timeouts(workspace):
     flags = "--workers 2 --join-timeout 6 --rejoin-timeout 6"
     workspace.train(SLOW_TO_LOAD.format(seconds="9 * windlass.rank()"), flags)
@@ -107,6 +125,24 @@ def test_memory_is_a_few_copies_of_the_model(workspace, share, of_worker, of_ser
     worker, servers = map(float, re.search(r"copies (\S+) (\S+)", workspace.log(0)).groups())
     assert 2 < worker < of_worker
     assert 1 < servers < of_servers
+
+
+@on_linux
+@pytest.mark.parametrize(("servers", "of_server"), [(1, 1.5), (8, 0.9)])
+def test_initial_and_final_parameters_are_streamed(workspace, servers, of_server):
+    # One server must load a checkpoint without a second copy. One of eight must not collect the others' results.
+    script = """
+    import numpy as np, windlass
+    run = windlass.join({"w": np.arange(50_000_000, dtype=np.float32)})
+    run.finish()
+    """
+    flags = f"--run-dir run --workers 1 --mode async --servers {servers} --shards-per-server 1".split()
+    launcher = workspace.start("windlass", "train", *flags, "--", *workspace.write(script))
+    peaks = peaks_until_exit(launcher)
+    launcher.finish()
+    assert peaks["windlass"] < 0.5 * 200e6
+    assert peaks["windlass-ps"] < of_server * 200e6
+    np.testing.assert_array_equal(workspace.model()["w"], np.arange(50_000_000, dtype=np.float32))
 
 
 @pytest.mark.slow

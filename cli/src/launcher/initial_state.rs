@@ -2,12 +2,14 @@
 
 use std::path::Path;
 
+use windlass_checkpoint::Content;
 use windlass_common::exit::Exit;
 use windlass_common::ids::{Examples, Step};
 use windlass_common::plan::Plan;
 use windlass_common::records::Summary;
 use windlass_ps::{Progress, begin_with};
 
+use super::script::Spool;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::run_dir::{CHECKPOINTS, MODEL_FILE, model_file};
 use crate::ui::format::grouped;
@@ -17,17 +19,26 @@ const PREVIOUS_MODEL_FILE: &str = "model-before.safetensors";
 
 /// What the first checkpoint of a launch holds.
 #[derive(Debug)]
-pub(super) struct InitialState {
-    pub(super) parameters: Vec<f32>,
-    /// A script's opaque state.
-    pub(super) state: Vec<u8>,
+pub(super) enum InitialState {
+    /// The parameters from a model file.
+    Saved(Vec<f32>),
+    /// The parameters and the opaque state that a script has sent.
+    Declared(Spool),
 }
 
 impl InitialState {
     /// Converts a saved model's parameters to the scaled features that the run trains on.
     fn of_saved(mut parameters: Vec<f32>, plan: &Plan) -> Self {
         plan.result_schema().begin(&plan.model.variables, &mut parameters);
-        Self { parameters, state: Vec::new() }
+        Self::Saved(parameters)
+    }
+
+    /// The parameters and the state.
+    fn contents(&self) -> std::io::Result<[Content<'_>; 2]> {
+        match self {
+            Self::Saved(parameters) => Ok([Content::floats(parameters), Content::Memory(&[])]),
+            Self::Declared(spool) => spool.contents(),
+        }
     }
 }
 
@@ -87,13 +98,8 @@ fn write(
     progress: Progress,
 ) -> Outcome<()> {
     let default = directory.join(CHECKPOINTS).display().to_string();
-    begin_with(
-        directory,
-        checkpoints.unwrap_or(&default),
-        plan,
-        &initial.parameters,
-        &initial.state,
-        progress,
-    )
-    .or_fail(Exit::System, "could not write the initial parameters for the servers")
+    let problem = "could not write the initial parameters for the servers";
+    let [parameters, state] = initial.contents().or_fail(Exit::System, problem)?;
+    begin_with(directory, checkpoints.unwrap_or(&default), plan, parameters, state, progress)
+        .or_fail(Exit::System, problem)
 }

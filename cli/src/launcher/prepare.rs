@@ -92,12 +92,12 @@ async fn start_new(
     if let Some(command) = config.workload.script() {
         let (_, directory) = claimed.insert(location.claim()?);
         script_result::clear(directory)?;
-        let script_options = ScriptOptions::new(&options).with_init_from(initial_model.clone());
+        let script_options = ScriptOptions::new(&options).starting(initial_model.clone());
         let (workers, model) =
             ScriptWorkers::start(command, &draft, directory, script_options, interrupts).await?;
         (*script, declared) = (Some(workers), Some(model));
     }
-    let (model_spec, declared) = declared.map(split).unzip();
+    let (model_spec, declared) = split(declared);
     let mut planned = match planned {
         Some(planned) => planned,
         None => {
@@ -171,7 +171,7 @@ async fn resume(
         config.check_declaration(&model.spec, &draft)?;
         declared = Some(model);
     }
-    let (model_spec, declared) = declared.map(split).unzip();
+    let (model_spec, declared) = split(declared);
     let planning = config.clone();
     let mut planned = interrupts.run_blocking(move || planning.resumed_plan(&before)).await?;
     model_spec.iter().try_for_each(|script| config.adapt_to_process_group(script, &mut planned.plan))?;
@@ -208,8 +208,11 @@ async fn resume(
     })
 }
 
-fn split(Declared { spec, parameters, state }: Declared) -> (ModelSpec, InitialState) {
-    (spec, InitialState { parameters, state })
+fn split(declared: Option<Declared>) -> (Option<ModelSpec>, Option<InitialState>) {
+    match declared {
+        Some(Declared { spec, initial }) => (Some(spec), initial.map(InitialState::Declared)),
+        None => (None, None),
+    }
 }
 
 fn claim_checkpoints(options: &LaunchOptions, directory: &Path, name: &str) -> Outcome<Option<String>> {

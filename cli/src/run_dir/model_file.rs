@@ -1,13 +1,17 @@
 //! Loads and saves model parameters as safetensors files.
 
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use safetensors::{Dtype, SafeTensors};
+use bytemuck::{cast_slice, cast_slice_mut};
+use safetensors::Dtype;
+use safetensors::tensor::Metadata;
 use serde::Deserialize;
-use windlass_checkpoint::{ModelTensor, NAMES, metadata, write_model};
+use windlass_checkpoint::{Header, HeaderError, ModelWriter, NAMES};
 use windlass_common::exit::Exit;
-use windlass_common::ids::VariableId;
-use windlass_common::plan::Plan;
+use windlass_common::layout::Layout;
+use windlass_common::plan::{Plan, Schema};
 use windlass_worker::models::by_name;
 
 use crate::error::{Failure, OrExit, Outcome};
@@ -18,7 +22,7 @@ use crate::run_dir::{MODEL_FILE, PLAN_FILE, read_plan};
 /// # Errors
 /// If the file cannot be read, or its tensors do not match the plan's model.
 pub(crate) fn load(file: &Path, plan: &Plan) -> Outcome<Vec<f32>> {
-    load_with(parse, file, plan)
+    load_with(locate_all, file, plan)
 }
 
 /// As [`load`], but ignores further tensors, such as the frozen ones in a script's final model.
@@ -26,16 +30,41 @@ pub(crate) fn load(file: &Path, plan: &Plan) -> Outcome<Vec<f32>> {
 /// # Errors
 /// If the file cannot be read, or lacks a tensor of the plan's model.
 pub(crate) fn load_trained(file: &Path, plan: &Plan) -> Outcome<Vec<f32>> {
-    load_with(|bytes, plan| select(&deserialize(bytes)?, plan), file, plan)
+    load_with(locate, file, plan)
 }
 
 fn load_with(
-    parse: impl Fn(&[u8], &Plan) -> Result<Vec<f32>, String>,
-    file: &Path,
+    locate: fn(&Metadata, &Layout) -> Result<Vec<u64>, String>,
+    path: &Path,
     plan: &Plan,
 ) -> Outcome<Vec<f32>> {
-    let bytes = std::fs::read(file).or_fail(Exit::Input, format!("could not read {}", file.display()))?;
-    parse(&bytes, plan).map_err(|problem| Failure::new(Exit::Input, format!("{}: {problem}", file.display())))
+    let ((file, header), layout) = (open(path)?, plan.layout().or_exit(Exit::Input)?);
+    let offsets = locate(&header.metadata, &layout).map_err(|problem| invalid(path, &problem))?;
+    // Allocate only after the file is known to be as large as the model.
+    let mut parameters = vec![0.0_f32; layout.total() as usize];
+    for (range, offset) in layout.ranges().zip(offsets) {
+        file.read_exact_at(cast_slice_mut(&mut parameters[range]), header.data_start + offset)
+            .or_fail(Exit::Input, unread(path))?;
+    }
+    Ok(parameters)
+}
+
+fn open(path: &Path) -> Outcome<(File, Header)> {
+    let opened = File::open(path).and_then(|file| Ok((file.metadata()?.len(), file)));
+    let (bytes, file) = opened.or_fail(Exit::Input, unread(path))?;
+    match Header::read(&file, bytes) {
+        Ok(header) => Ok((file, header)),
+        Err(HeaderError::Unread(error)) => Err(error).or_fail(Exit::Input, unread(path)),
+        Err(problem) => Err(invalid(path, &problem.to_string())),
+    }
+}
+
+fn unread(path: &Path) -> String {
+    format!("could not read {}", path.display())
+}
+
+fn invalid(path: &Path, problem: &str) -> Failure {
+    Failure::new(Exit::Input, format!("{}: {problem}", path.display()))
 }
 
 /// Loads the plan and the parameters of a trained built-in model. `path` is a run directory, which selects its final
@@ -88,8 +117,7 @@ pub(crate) struct ModelNames {
 /// If the file cannot be read, or is not a safetensors file.
 pub(crate) fn names(file: &Path) -> Outcome<ModelNames> {
     let invalid = || format!("{} is not a valid model file", file.display());
-    let bytes = std::fs::read(file).or_fail(Exit::Input, format!("could not read {}", file.display()))?;
-    let (_, metadata) = SafeTensors::read_metadata(&bytes).or_fail(Exit::Input, invalid())?;
+    let (_, Header { metadata, .. }) = open(file)?;
     let names = metadata.metadata().as_ref().and_then(|entries| entries.get(NAMES));
     let names = names.map(|text| serde_json::from_str(text)).transpose().or_fail(Exit::Input, invalid())?;
     Ok(names.unwrap_or_default())
@@ -101,56 +129,46 @@ pub(crate) fn names(file: &Path) -> Outcome<ModelNames> {
 /// If the file cannot be written.
 pub(crate) fn write(file: &Path, plan: &Plan, parameters: &[f32]) -> Outcome<()> {
     let layout = plan.layout().or_exit(Exit::Input)?;
-    let tensors = layout.variables().iter().zip(layout.ranges()).map(|(variable, range)| ModelTensor {
-        name: &variable.name,
-        shape: &variable.shape,
-        slices: vec![&parameters[range]],
+    let variables = Vec::from_iter(layout.variables().iter().map(|v| (&v.name[..], &v.shape[..])));
+    // These parameters take unscaled features already.
+    let schema = Schema { scale: None, ..plan.data.schema.clone() };
+    let written = ModelWriter::new(file, &variables, &schema).and_then(|mut writer| {
+        for (variable, range) in layout.ranges().enumerate() {
+            writer.write(variable, 0, cast_slice(&parameters[range]))?;
+        }
+        writer.finish()
     });
-    write_model(file, tensors.collect(), None, metadata(&plan.data.schema))
-        .or_fail(Exit::System, format!("could not write {}", file.display()))
+    written.or_fail(Exit::System, format!("could not write {}", file.display()))
 }
 
-fn deserialize(bytes: &[u8]) -> Result<SafeTensors<'_>, String> {
-    SafeTensors::deserialize(bytes).map_err(|e| format!("not a valid safetensors file: {e}"))
-}
-
-fn parse(bytes: &[u8], plan: &Plan) -> Result<Vec<f32>, String> {
-    let tensors = deserialize(bytes)?;
-    let layout = plan.layout().map_err(|e| e.to_string())?;
-    if let Some(unknown) = tensors.names().into_iter().find(|name| layout.find(name).is_none()) {
+/// As [`locate`], for a file that may have no other tensors.
+fn locate_all(tensors: &Metadata, layout: &Layout) -> Result<Vec<u64>, String> {
+    if let Some(unknown) = tensors.offset_keys().into_iter().find(|name| layout.find(name).is_none()) {
         return Err(format!("unexpected tensor `{unknown}`, which the model does not have"));
     }
-    select(&tensors, plan)
+    locate(tensors, layout)
 }
 
-fn select(tensors: &SafeTensors<'_>, plan: &Plan) -> Result<Vec<f32>, String> {
-    let layout = plan.layout().map_err(|e| e.to_string())?;
-    let mut found = Vec::new();
-    for (id, variable) in (0_u32..).map(VariableId).zip(layout.variables()) {
+/// The offset of each variable among the tensors of a file.
+fn locate(tensors: &Metadata, layout: &Layout) -> Result<Vec<u64>, String> {
+    let mut offsets = Vec::new();
+    for variable in layout.variables() {
         let name = &variable.name;
         let tensor =
-            tensors.tensor(name).map_err(|_| format!("missing tensor `{name}`, which the model requires"))?;
-        let shape: Vec<u64> = tensor.shape().iter().map(|&d| d as u64).collect();
+            tensors.info(name).ok_or_else(|| format!("missing tensor `{name}`, which the model requires"))?;
+        let shape: Vec<u64> = tensor.shape.iter().map(|&d| d as u64).collect();
         if shape != variable.shape {
             return Err(format!(
                 "tensor `{name}` has shape {shape:?}, but the model expects {:?}",
                 variable.shape
             ));
         }
-        if tensor.dtype() != Dtype::F32 {
-            return Err(format!("tensor `{name}` has dtype {:?}, but only F32 is supported", tensor.dtype()));
+        if tensor.dtype != Dtype::F32 {
+            return Err(format!("tensor `{name}` has dtype {:?}, but only F32 is supported", tensor.dtype));
         }
-        found.push((id, tensor));
+        offsets.push(tensor.data_offsets.0 as u64);
     }
-    // Allocate only after the file is known to be as large as the model.
-    let mut parameters = vec![0.0_f32; layout.total() as usize];
-    for (id, tensor) in found {
-        let (stored, _) = tensor.data().as_chunks::<4>();
-        for (parameter, &bytes) in parameters[layout.range(id)].iter_mut().zip(stored) {
-            *parameter = f32::from_le_bytes(bytes);
-        }
-    }
-    Ok(parameters)
+    Ok(offsets)
 }
 
 #[cfg(test)]
@@ -182,6 +200,14 @@ mod tests {
             })
             .collect();
         safetensors::serialize(views, None).unwrap()
+    }
+
+    /// Loads a file with these bytes. An error is returned without the path that it starts with.
+    fn parse(bytes: &[u8], plan: &Plan) -> Result<Vec<f32>, String> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, bytes).unwrap();
+        let path = format!("{}: ", file.path().display());
+        load(file.path(), plan).map_err(|failure| failure.message().strip_prefix(&path).unwrap().to_owned())
     }
 
     #[test]

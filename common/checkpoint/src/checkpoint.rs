@@ -1,12 +1,15 @@
 //! Reads the values of a checkpoint, whatever slices they were written in.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use bytemuck::cast_slice_mut;
 
 use crate::error::Damage;
 use crate::manifest::Manifest;
 use crate::name;
-use crate::shard_file::{Opened, ShardFile, SliceEntry};
+use crate::shard_file::{ShardFile, SliceEntry};
+use crate::shard_reader::ShardReader;
 use crate::store::Store;
 
 /// The floats of a variable: its values, or a vector of the optimizer.
@@ -76,22 +79,20 @@ fn overlaps(file: &ShardFile, slices: &[Cut<'_>]) -> Vec<Overlap> {
     overlaps
 }
 
-/// A checkpoint whose manifest is sound, in its store.
+/// A checkpoint whose manifest is sound, in its store. Its files are read in pieces, and never held in memory.
 #[derive(Debug)]
 pub struct Checkpoint {
     store: Arc<dyn Store>,
     manifest: Manifest,
-    /// The file that was read last, by its place in the manifest.
-    last: Mutex<Option<(usize, Arc<Opened>)>>,
 }
 
 /// The part of a request that one file can answer.
 struct Piece<'a> {
-    request: usize,
     slice: &'a SliceEntry,
-    /// The first value and the one after the last, counted from the start of the variable.
-    start: u64,
-    end: u64,
+    kind: Kind<'a>,
+    /// The first value, counted from the start of the slice.
+    skipped: usize,
+    out: &'a mut [f32],
 }
 
 impl Checkpoint {
@@ -101,7 +102,7 @@ impl Checkpoint {
     /// If there is no manifest or it is damaged.
     pub fn open(store: &Arc<dyn Store>, number: u64) -> Result<Self, Damage> {
         let manifest = Manifest::read(&**store, number)?;
-        Ok(Self { store: Arc::clone(store), manifest, last: Mutex::new(None) })
+        Ok(Self { store: Arc::clone(store), manifest })
     }
 
     /// The manifest.
@@ -109,52 +110,47 @@ impl Checkpoint {
         &self.manifest
     }
 
-    /// Reads a part of a variable. Returns how often the optimizer had changed it (see [`Request::updates`]).
-    ///
-    /// Each shard's file is read whole and checked when it is first needed. The last one stays in memory
-    /// until [`Self::release`], so that each file is read once if slices are asked for in the order in which
-    /// they were stored. [`Self::read_all`] reads each file once whatever the order.
+    /// Reads parts of variables, such as all of a shard's. Each file that holds any of them is read once.
     ///
     /// # Errors
-    /// If a file is damaged, or the checkpoint does not hold these floats. What was read so far is in `out`.
-    pub fn read(&self, variable: &str, kind: Kind<'_>, start: u64, out: &mut [f32]) -> Result<u64, Damage> {
-        let mut request = Request { variable, kind, start, out, updates: 0 };
-        self.fill(std::slice::from_mut(&mut request))?;
-        Ok(request.updates)
-    }
-
-    /// Reads many parts, such as all of a shard's, file by file. Each file is read once, and none stays in
-    /// memory.
-    ///
-    /// # Errors
-    /// Those of [`Self::read`].
+    /// If a file is damaged, or the checkpoint does not hold these floats. The requests may then be partly filled.
     pub fn read_all(&self, requests: &mut [Request<'_>]) -> Result<(), Damage> {
-        let result = self.fill(requests);
-        self.release();
-        result
+        for (file, pieces) in self.pieces(requests)? {
+            let mut reader = self.reader(&self.manifest.files[file])?;
+            let targets = pieces.into_iter().map(|Piece { slice, kind, skipped, out }| {
+                Ok((reader.floats(&kind, slice)? + 4 * skipped, cast_slice_mut(out)))
+            });
+            let targets = targets.collect();
+            let targets = reader.confirm(targets)?;
+            reader.copy(targets)?;
+        }
+        Ok(())
     }
 
     /// The residuals by name. Each has one value for each value of these slices, end to end; 0 where a file
-    /// has no residual of a name that another file has. Each file is read once.
+    /// has no residual of a name that another file has. Of the files that hold none of the slices, only the header is read.
     ///
     /// # Errors
     /// If a file is damaged.
     pub fn left(&self, slices: &[Cut<'_>]) -> Result<BTreeMap<String, Vec<f32>>, Damage> {
         let all: usize = slices.iter().map(|slice| slice.values as usize).sum();
         let mut found = BTreeMap::new();
-        for (number, file) in self.manifest.files.iter().enumerate() {
-            let opened = self.opened(number)?;
-            let overlaps = overlaps(file, slices);
-            for name in opened.left() {
-                let floats = opened.floats_left(&name, file)?;
-                let out = found.entry(name).or_insert_with(|| vec![0.0; all]);
-                for &Overlap { from, to, len } in &overlaps {
-                    let out: &mut [u8] = bytemuck::cast_slice_mut(&mut out[to..to + len]);
-                    out.copy_from_slice(&floats[4 * from..4 * (from + len)]);
-                }
+        for file in &self.manifest.files {
+            let (mut reader, overlaps) = (self.reader(file)?, overlaps(file, slices));
+            let (names, mut ranges) = (reader.left(), Vec::new());
+            for name in &names {
+                let start = reader.confirm(reader.floats_left(name))?;
+                found.entry(name.clone()).or_insert_with(|| vec![0.0; all]);
+                ranges.extend(overlaps.iter().map(|at| start + 4 * at.from..start + 4 * (at.from + at.len)));
+            }
+            if !ranges.is_empty() {
+                reader.scan(ranges, |index, offset, piece| {
+                    let residual = found.get_mut(&names[index / overlaps.len()]).expect("it was inserted");
+                    let out: &mut [u8] = cast_slice_mut(&mut residual[overlaps[index % overlaps.len()].to..]);
+                    out[offset..][..piece.len()].copy_from_slice(piece);
+                })?;
             }
         }
-        self.release();
         Ok(found)
     }
 
@@ -168,23 +164,17 @@ impl Checkpoint {
     pub fn read_script_state(&self, start: usize, out: &mut [u8]) -> Result<(), Damage> {
         let (end, mut file_start) = (start + out.len(), 0);
         assert!(end as u64 <= self.manifest.script_bytes(), "the script's state has {end} bytes");
-        for (number, file) in self.manifest.files.iter().enumerate() {
+        for file in &self.manifest.files {
             let file_end = file_start + file.script_bytes as usize;
             let (from, to) = (start.max(file_start), end.min(file_end));
             if from < to {
-                let opened = self.opened(number)?;
-                let part = &opened.script_state(file)?[from - file_start..to - file_start];
-                out[from - start..to - start].copy_from_slice(part);
+                let mut reader = self.reader(file)?;
+                let offset = reader.confirm(reader.script_state())? + from - file_start;
+                reader.copy(vec![(offset, &mut out[from - start..to - start])])?;
             }
             file_start = file_end;
         }
-        self.release();
         Ok(())
-    }
-
-    /// Frees the file that was read last.
-    pub fn release(&self) {
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
     /// Checks every file anew: that it exists, has its length and checksum, and holds the slices that the
@@ -198,36 +188,46 @@ impl Checkpoint {
     pub fn verify(&self) -> Result<(), Damage> {
         let mut states = BTreeMap::new();
         for file in &self.manifest.files {
-            Opened::read(&*self.store, file)?.check(file, &mut states)?;
+            let reader = self.reader(file)?;
+            let checked = reader.check(&mut states);
+            reader.scan([], |_, _, _| {}).and(checked)?;
         }
         Ok(())
     }
 
-    fn fill(&self, requests: &mut [Request<'_>]) -> Result<(), Damage> {
+    /// Opens one of the manifest's files.
+    pub(crate) fn reader<'a>(&'a self, file: &'a ShardFile) -> Result<ShardReader<'a>, Damage> {
+        ShardReader::open(&*self.store, file)
+    }
+
+    /// Divides the requests among the files, and sets their numbers of updates.
+    fn pieces<'a>(
+        &'a self,
+        requests: &'a mut [Request<'_>],
+    ) -> Result<BTreeMap<usize, Vec<Piece<'a>>>, Damage> {
         let mut by_file: BTreeMap<usize, Vec<Piece<'_>>> = BTreeMap::new();
         let slices = self.manifest.slices();
-        for (number, request) in requests.iter_mut().enumerate() {
-            request.updates = 0;
+        for &mut Request { variable, kind, start, ref mut out, ref mut updates } in requests {
             let gap = |start, end| Damage::Gap {
                 file: name::manifest_file(self.manifest.number),
-                variable: request.variable.to_owned(),
+                variable: variable.to_owned(),
                 start,
                 end,
             };
-            let end = request.start.checked_add(request.out.len() as u64);
-            let end = end.ok_or_else(|| gap(request.start, u64::MAX))?;
-            let slices = slices.get(request.variable).map_or(&[][..], Vec::as_slice);
-            let mut next = request.start;
+            let end = start.checked_add(out.len() as u64).ok_or_else(|| gap(start, u64::MAX))?;
+            let slices = slices.get(variable).map_or(&[][..], Vec::as_slice);
+            let (mut next, mut rest) = (start, &mut **out);
             let first = slices.partition_point(|(_, slice)| slice.start + slice.values <= next);
+            *updates = 0;
             for &(file, slice) in slices[first..].iter().take_while(|(_, slice)| slice.start < end) {
                 let upto = end.min(slice.start + slice.values);
-                request.updates =
-                    if next == request.start { slice.updates } else { request.updates.min(slice.updates) };
+                *updates = if next == start { slice.updates } else { slice.updates.min(*updates) };
+                let out = rest.split_off_mut(..(upto - next) as usize).expect("it ends within the request");
                 by_file.entry(file).or_default().push(Piece {
-                    request: number,
                     slice,
-                    start: next,
-                    end: upto,
+                    kind,
+                    skipped: (next - slice.start) as usize,
+                    out,
                 });
                 next = upto;
             }
@@ -235,30 +235,6 @@ impl Checkpoint {
                 return Err(gap(next, end));
             }
         }
-        for (file, pieces) in by_file {
-            let opened = self.opened(file)?;
-            for piece in pieces {
-                let request = &mut requests[piece.request];
-                let floats = opened.floats(&request.kind, piece.slice)?;
-                let range = |start: u64| (piece.start - start) as usize..(piece.end - start) as usize;
-                let (from, to) = (range(piece.slice.start), range(request.start));
-                let out = bytemuck::cast_slice_mut(&mut request.out[to]);
-                out.copy_from_slice(&floats[from.start * 4..from.end * 4]);
-            }
-        }
-        Ok(())
-    }
-
-    /// A file of the manifest, from the store unless it is the one that was read last.
-    fn opened(&self, file: usize) -> Result<Arc<Opened>, Damage> {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, opened)) = last.as_ref().filter(|(place, _)| *place == file) {
-            return Ok(Arc::clone(opened));
-        }
-        // The last file is freed first, so that never two are in memory.
-        *last = None;
-        let opened = Arc::new(Opened::read(&*self.store, &self.manifest.files[file])?);
-        *last = Some((file, Arc::clone(&opened)));
-        Ok(opened)
+        Ok(by_file)
     }
 }

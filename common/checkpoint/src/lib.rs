@@ -14,29 +14,36 @@ compile_error!(
 );
 
 mod checkpoint;
+mod content;
 mod directory;
 mod error;
 mod export;
+mod header;
 mod history;
 mod local;
 mod manifest;
+mod model_writer;
 mod name;
 #[cfg(feature = "object-store")]
 mod remote;
 mod shard_file;
+mod shard_reader;
 mod store;
 
 pub use checkpoint::{Checkpoint, Cut, Kind, Request};
+pub use content::{Content, Pieces};
 pub use directory::{create_directory, sync_parent};
 pub use error::{Damage, StoreError};
-pub use export::{ExportError, ModelTensor, NAMES, export, metadata, write_model};
+pub use export::{ExportError, export};
+pub use header::{Header, HeaderError};
 pub use history::{Contents, Listed, Pruner, Skipped, Summary, list, newest, prune};
 pub use local::{LocalStore, write_file};
 pub use manifest::{Manifest, write_manifest};
+pub use model_writer::{ModelWriter, NAMES};
 pub use name::{folder, manifest_file, parts, shard_file};
 #[cfg(feature = "object-store")]
 pub use remote::ObjectStore;
 pub use shard_file::{
     LeftPart, ShardFile, SliceEntry, SlicePart, write_shard, write_shard_with_script_state,
 };
-pub use store::{Store, open};
+pub use store::{Store, StoredFile, open};

@@ -1,14 +1,15 @@
 //! Stores files in a folder of this machine, or in a mounted one.
 
 use std::ffi::OsStr;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, BufWriter, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
+use crate::content::Pieces;
 use crate::directory::{create_directory, parent_of, sync_directory};
 use crate::error::StoreError;
 use crate::name;
-use crate::store::Store;
+use crate::store::{Store, StoredFile};
 
 /// The end of a file's name until the file is whole. The name also begins with a point.
 const TEMPORARY: &str = ".new";
@@ -28,10 +29,10 @@ impl LocalStore {
         Self(path.into())
     }
 
-    fn write(&self, folder: &str, file: &str, parts: &[&[u8]]) -> io::Result<()> {
+    fn write(&self, folder: &str, file: &str, pieces: &mut Pieces<'_>) -> io::Result<()> {
         let folder = self.0.join(folder);
         create_directory(&folder)?;
-        write_file(&folder.join(file), parts)?;
+        write_pieces(&folder.join(file), pieces)?;
         // The folder may have been made by a process that died before it synced the folder above.
         sync_directory(&self.0)
     }
@@ -88,7 +89,7 @@ impl LocalStore {
     /// Writes a file and removes it. Only the folder has to last, since checkpoints will be written to it.
     fn write_nothing(&self) -> io::Result<()> {
         create_directory(&self.0)?;
-        let file = claim(&self.0, OsStr::new("try-out"))?;
+        let (file, _) = claim(&self.0, OsStr::new("try-out"))?;
         let written = fs::write(&file, "x");
         fs::remove_file(file)?;
         written
@@ -100,17 +101,19 @@ impl LocalStore {
 }
 
 impl Store for LocalStore {
-    fn put(&self, name: &str, parts: &[&[u8]]) -> Result<(), StoreError> {
+    fn put_pieces(&self, name: &str, _: u64, pieces: &mut Pieces<'_>) -> Result<(), StoreError> {
         let (folder, file) = name::parts(name)?;
-        self.write(folder, file, parts).map_err(|error| StoreError::failed("write", self.path(name), &error))
+        self.write(folder, file, pieces).map_err(|error| StoreError::failed("write", self.path(name), &error))
     }
 
-    fn read(&self, name: &str) -> Result<Vec<u8>, StoreError> {
+    fn open(&self, name: &str) -> Result<StoredFile<'_>, StoreError> {
         name::parts(name)?;
-        fs::read(self.0.join(name)).map_err(|error| match error.kind() {
+        let opened = File::open(self.0.join(name)).and_then(|file| Ok((file.metadata()?.len(), file)));
+        let (bytes, file) = opened.map_err(|error| match error.kind() {
             ErrorKind::NotFound => StoreError::Missing { place: self.place(), name: name.to_owned() },
             _ => StoreError::failed("read", self.path(name), &error),
-        })
+        })?;
+        Ok(StoredFile { location: self.path(name), bytes, reader: Box::new(file) })
     }
 
     fn list(&self) -> Result<Vec<String>, StoreError> {
@@ -140,41 +143,70 @@ impl Store for LocalStore {
 /// # Errors
 /// If it cannot be written. An earlier file of this name then stays as it was.
 pub fn write_file(path: &Path, parts: &[&[u8]]) -> io::Result<()> {
-    write_whole(path, |temporary| {
-        let mut writer =
-            BufWriter::with_capacity(GATHERED_BYTES, OpenOptions::new().write(true).open(temporary)?);
-        parts.iter().try_for_each(|part| writer.write_all(part))?;
-        writer.into_inner().map_err(io::IntoInnerError::into_error)
-    })
+    write_pieces(path, &mut parts.iter().map(|&part| Ok(part.into())))
 }
 
-/// Writes a file whole or not at all. `write` fills a temporary file, which takes the place of the old one
-/// when it is durable.
-pub(crate) fn write_whole(path: &Path, write: impl FnOnce(&Path) -> io::Result<File>) -> io::Result<()> {
-    let folder = parent_of(path);
-    let file = path
-        .file_name()
-        .ok_or_else(|| io::Error::new(ErrorKind::InvalidInput, "the path has no file name"))?;
-    let temporary = claim(folder, file)?;
-    let written =
-        write(&temporary).and_then(|file| file.sync_all()).and_then(|()| fs::rename(&temporary, path));
-    if written.is_err() {
-        // The first error is the one reported. A file that stays is swept later.
-        let _ = fs::remove_file(&temporary);
+fn write_pieces(path: &Path, pieces: &mut Pieces<'_>) -> io::Result<()> {
+    let mut temporary = TemporaryFile::create(path)?;
+    let mut writer = BufWriter::with_capacity(GATHERED_BYTES, temporary.file());
+    for piece in pieces {
+        writer.write_all(&piece?)?;
     }
-    written?;
-    sync_directory(folder)
+    writer.into_inner().map_err(io::IntoInnerError::into_error)?;
+    temporary.persist()
+}
+
+/// A file that replaces another one when it is complete. If it is dropped before that, it is removed.
+#[derive(Debug)]
+pub(crate) struct TemporaryFile {
+    file: File,
+    /// `None` once it has been renamed.
+    path: Option<PathBuf>,
+    target: PathBuf,
+}
+
+impl TemporaryFile {
+    pub(crate) fn create(target: &Path) -> io::Result<Self> {
+        let name = target
+            .file_name()
+            .ok_or_else(|| io::Error::new(ErrorKind::InvalidInput, "the path has no file name"))?;
+        let (path, file) = claim(parent_of(target), name)?;
+        Ok(Self { file, path: Some(path), target: target.to_owned() })
+    }
+
+    pub(crate) fn file(&self) -> &File {
+        &self.file
+    }
+
+    /// Makes the file durable under the name of its target. This can be repeated after an error.
+    pub(crate) fn persist(&mut self) -> io::Result<()> {
+        self.file.sync_all()?;
+        if let Some(path) = &self.path {
+            fs::rename(path, &self.target)?;
+            self.path = None;
+        }
+        sync_directory(parent_of(&self.target))
+    }
+}
+
+impl Drop for TemporaryFile {
+    fn drop(&mut self) {
+        if let Some(path) = &self.path {
+            // A file that stays in a store is swept later.
+            let _ = fs::remove_file(path);
+        }
+    }
 }
 
 /// Makes a temporary file that no other writer uses, not even one that writes the same file.
-fn claim(folder: &Path, file: &OsStr) -> io::Result<PathBuf> {
+fn claim(folder: &Path, file: &OsStr) -> io::Result<(PathBuf, File)> {
     let process = std::process::id();
     for attempt in 0_u64.. {
         let path = folder.join(format!(".{}.{process}-{attempt}{TEMPORARY}", file.display()));
         match File::create_new(&path) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
             Err(error) => return Err(error),
-            Ok(_) => return Ok(path),
+            Ok(file) => return Ok((path, file)),
         }
     }
     unreachable!("there are more numbers than files")

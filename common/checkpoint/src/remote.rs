@@ -5,12 +5,12 @@
 //! lifecycle rule of the bucket removes them.
 
 use std::fmt::Display;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Read};
+use std::ops::Range;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::TryStreamExt;
 use object_store::aws::AmazonS3Builder;
 use object_store::azure::MicrosoftAzureBuilder;
@@ -19,12 +19,11 @@ use object_store::path::Path;
 use object_store::{Error, ObjectStoreExt, PutPayload, RetryConfig, WriteMultipart};
 use tokio::runtime::{Builder, Runtime};
 
+use crate::content::{PIECE_BYTES, Pieces};
 use crate::error::StoreError;
 use crate::name;
-use crate::store::Store;
+use crate::store::{Store, StoredFile};
 
-/// Bytes that are read or written with one request, unless that makes too many parts.
-const PIECE_BYTES: u64 = 8 << 20;
 /// Most parts of one upload. S3 allows 10,000; some room is left.
 const PIECES_MAX: u64 = 9_000;
 /// Parts under way at once. Each is a copy of that part of the floats.
@@ -104,38 +103,33 @@ impl ObjectStore {
         Ok(self.prefix.clone().join(folder).join(file))
     }
 
-    async fn upload(&self, path: &Path, parts: &[&[u8]]) -> Result<(), Error> {
-        let total: u64 = parts.iter().map(|part| part.len() as u64).sum();
-        if total <= PIECE_BYTES {
-            self.service.put(path, PutPayload::from(Bytes::from(parts.concat()))).await?;
+    /// Uploads parts of [`PIECE_BYTES`], or larger ones if there would be too many.
+    async fn upload(&self, path: &Path, bytes: u64, pieces: &mut Pieces<'_>) -> Result<(), Error> {
+        let unread = |error: io::Error| Error::Generic { store: "source", source: error.into() };
+        if bytes <= PIECE_BYTES {
+            let whole = pieces.collect::<io::Result<Vec<_>>>().map_err(unread)?.concat();
+            self.service.put(path, PutPayload::from(whole)).await?;
             return Ok(());
         }
-        let piece = total.div_ceil(PIECES_MAX).max(PIECE_BYTES) as usize;
+        let part_bytes = bytes.div_ceil(PIECES_MAX).max(PIECE_BYTES) as usize;
         let upload = self.service.put_multipart(path).await?;
-        let mut upload = WriteMultipart::new_with_chunk_size(upload, piece);
-        for bytes in parts.iter().flat_map(|part| part.chunks(piece)) {
-            if let Err(error) = upload.wait_for_capacity(PIECES_AT_ONCE).await {
-                // The first error is the one reported.
-                let _ = upload.abort().await;
-                return Err(error);
+        let mut upload = WriteMultipart::new_with_chunk_size(upload, part_bytes);
+        let written = async {
+            for piece in pieces {
+                for part in piece.map_err(unread)?.chunks(part_bytes) {
+                    upload.wait_for_capacity(PIECES_AT_ONCE).await?;
+                    upload.write(part);
+                }
             }
-            upload.write(bytes);
+            Ok(())
+        };
+        if let Err(error) = written.await {
+            // The first error is the one reported.
+            let _ = upload.abort().await;
+            return Err(error);
         }
         upload.finish().await?;
         Ok(())
-    }
-
-    async fn download(&self, path: &Path) -> Result<Vec<u8>, Error> {
-        // In pieces, since the time for a request is limited whatever its length.
-        let size = self.service.head(path).await?.size;
-        let mut bytes = Vec::with_capacity(size as usize);
-        let mut start = 0;
-        while start < size {
-            let end = size.min(start + PIECE_BYTES);
-            bytes.extend_from_slice(&self.service.get_range(path, start..end).await?);
-            start = end;
-        }
-        Ok(bytes)
     }
 
     /// Whether the bucket answers.
@@ -162,22 +156,24 @@ impl ObjectStore {
 }
 
 impl Store for ObjectStore {
-    fn put(&self, name: &str, parts: &[&[u8]]) -> Result<(), StoreError> {
+    fn put_pieces(&self, name: &str, bytes: u64, pieces: &mut Pieces<'_>) -> Result<(), StoreError> {
         let path = self.path(name)?;
-        self.wait(self.upload(&path, parts)).map_err(|error| self.failed("write", name, &error))
+        self.wait(self.upload(&path, bytes, pieces)).map_err(|error| self.failed("write", name, &error))
     }
 
-    fn read(&self, name: &str) -> Result<Vec<u8>, StoreError> {
+    fn open(&self, name: &str) -> Result<StoredFile<'_>, StoreError> {
         let path = self.path(name)?;
-        self.wait(async {
-            match self.download(&path).await {
+        let object = self.wait(async {
+            match self.service.head(&path).await {
                 Err(Error::NotFound { .. }) => match self.probe().await {
                     Ok(()) => Err(StoreError::Missing { place: self.place(), name: name.to_owned() }),
                     Err(error) => Err(self.failed("read", name, &error)),
                 },
                 result => result.map_err(|error| self.failed("read", name, &error)),
             }
-        })
+        })?;
+        let reader = Box::new(Download { store: self, path, rest: 0..object.size });
+        Ok(StoredFile { location: format!("{}/{name}", self.location), bytes: object.size, reader })
     }
 
     fn list(&self) -> Result<Vec<String>, StoreError> {
@@ -208,6 +204,27 @@ impl Store for ObjectStore {
 
     fn place(&self) -> String {
         self.location.clone()
+    }
+}
+
+/// Reads an object with one request for each piece, since the time for a request is limited whatever its length.
+struct Download<'a> {
+    store: &'a ObjectStore,
+    path: Path,
+    rest: Range<u64>,
+}
+
+impl Read for Download<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let range =
+            self.rest.start..self.rest.end.min(self.rest.start + PIECE_BYTES.min(buffer.len() as u64));
+        if range.is_empty() {
+            return Ok(0);
+        }
+        let piece = self.store.wait(self.store.service.get_range(&self.path, range))?;
+        let count = (&piece[..]).read(buffer)?;
+        self.rest.start += count as u64;
+        Ok(count)
     }
 }
 

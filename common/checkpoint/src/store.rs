@@ -1,25 +1,58 @@
 //! Defines what a store of files must do, and opens one by its location.
 
 use std::fmt::Debug;
+use std::io::Read;
 use std::sync::Arc;
 
+use crate::content::Pieces;
 use crate::error::StoreError;
 use crate::local::LocalStore;
 
+/// A file that is open for reading.
+#[allow(missing_debug_implementations, reason = "a reader has none")]
+pub struct StoredFile<'a> {
+    /// Its path or URL, for messages.
+    pub location: String,
+    /// Its length.
+    pub bytes: u64,
+    /// Its content.
+    pub reader: Box<dyn Read + 'a>,
+}
+
 /// A store of files. Names are `folder/file`. One conformance suite runs on every implementation.
 pub trait Store: Send + Sync + Debug {
-    /// Writes a file, whole or not at all, in place of the one that had this name. The file is durable when
-    /// this returns.
+    /// Writes a file of this length, whole or not at all, in place of the one that had this name. The file is durable
+    /// when this returns.
     ///
     /// # Errors
-    /// If it could not be written, or the name is not valid. The old file then stays as it was.
-    fn put(&self, name: &str, parts: &[&[u8]]) -> Result<(), StoreError>;
+    /// If it could not be written, a piece is an error, or the name is not valid. The old file then stays as it was.
+    fn put_pieces(&self, name: &str, bytes: u64, pieces: &mut Pieces<'_>) -> Result<(), StoreError>;
 
-    /// The bytes of a file.
+    /// Opens a file for reading.
     ///
     /// # Errors
     /// [`StoreError::Missing`] if there is none of this name; others if it could not be read.
-    fn read(&self, name: &str) -> Result<Vec<u8>, StoreError>;
+    fn open(&self, name: &str) -> Result<StoredFile<'_>, StoreError>;
+
+    /// Writes a file from parts in memory.
+    ///
+    /// # Errors
+    /// As [`Self::put_pieces`].
+    fn put(&self, name: &str, parts: &[&[u8]]) -> Result<(), StoreError> {
+        let bytes = parts.iter().map(|part| part.len() as u64).sum();
+        self.put_pieces(name, bytes, &mut parts.iter().map(|&part| Ok(part.into())))
+    }
+
+    /// Reads a whole file into memory.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    fn read(&self, name: &str) -> Result<Vec<u8>, StoreError> {
+        let StoredFile { location, bytes, mut reader } = self.open(name)?;
+        let mut content = vec![0; bytes as usize];
+        reader.read_exact(&mut content).map_err(|error| StoreError::failed("read", location, &error))?;
+        Ok(content)
+    }
 
     /// The name of every whole file, sorted. A store that nothing was written to has none.
     ///

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::Context;
-use windlass_checkpoint::{Manifest, SlicePart, write_manifest, write_shard_with_script_state};
+use windlass_checkpoint::{Content, Manifest, SlicePart, write_manifest, write_shard_with_script_state};
 use windlass_common::blob::even_part;
 use windlass_common::codec::Patch;
 use windlass_common::ids::{Examples, RunId, ShardId, Step, Version};
@@ -33,7 +33,7 @@ pub struct Progress {
 }
 
 /// Makes a run directory one that can be resumed, with these values and this progress. `values` holds all
-/// variables of the plan's model end to end, and `state` is the opaque state that a script fetches with them. The
+/// variables of the plan's model end to end as f32, and `state` is the opaque state that a script fetches with them. The
 /// optimizer's state is reset.
 ///
 /// # Errors
@@ -42,8 +42,8 @@ pub fn begin_with(
     directory: &Path,
     checkpoints: &str,
     plan: &Plan,
-    values: &[f32],
-    state: &[u8],
+    values: Content<'_>,
+    state: Content<'_>,
     progress: Progress,
 ) -> anyhow::Result<()> {
     let store = windlass_checkpoint::open(checkpoints)?;
@@ -68,16 +68,16 @@ pub fn begin_with(
         ..ShardState::default()
     };
     let (layout, placement) = (plan.layout()?, plan.placement()?);
-    // All elements start with the same optimizer state, so that of the longest slice serves every slice.
-    let longest = placement.slices().iter().map(|slice| slice.len).max().unwrap_or(0);
-    let fresh = State::new(&plan.optimizer, longest as usize);
+    // All elements start with the same optimizer state.
+    let fresh = State::new(&plan.optimizer, 1);
     let mut files = Vec::new();
     for id in (0..placement.shards()).map(ShardId) {
         let parts = placement.of_shard(id).iter().map(|slice| {
-            let start = layout.range(slice.variable).start + slice.start as usize;
-            let values = &values[start..start + slice.len as usize];
+            let start = layout.range(slice.variable).start as u64 + slice.start;
+            let values = values.slice(4 * start..4 * (start + slice.len));
             let states = plan.optimizer.state_names().iter().zip(&fresh.vectors);
-            let states = states.map(|(&name, vector)| (name, &vector[..values.len()]));
+            let states = states
+                .map(|(&name, vector)| (name, Content::Repeated { value: vector[0], count: slice.len }));
             let reference = Patch::of(plan.codecs.pull).map(|_| (REFERENCE, values));
             SlicePart {
                 variable: &layout.variables()[slice.variable.index()].name,
@@ -87,8 +87,9 @@ pub fn begin_with(
                 updates: 0,
             }
         });
-        let (parts, part) = (Vec::from_iter(parts), even_part(state.len() as u64, placement.shards(), id.0));
-        files.push(write_shard_with_script_state(&*store, number, id.0, &parts, &[], &state[part])?);
+        let (parts, part) = (Vec::from_iter(parts), even_part(state.bytes(), placement.shards(), id.0));
+        let state = state.slice(part.start as u64..part.end as u64);
+        files.push(write_shard_with_script_state(&*store, number, id.0, &parts, &[], state)?);
     }
     let counted = match progress == Progress::default() {
         true => Counted::new(plan),

@@ -9,7 +9,7 @@ use std::thread;
 use crossbeam::channel::{self, Receiver, Sender, TrySendError};
 use serde::{Deserialize, Serialize};
 use windlass_checkpoint::{
-    LeftPart, Manifest, Pruner, ShardFile, SlicePart, Store, StoreError, write_manifest,
+    Content, LeftPart, Manifest, Pruner, ShardFile, SlicePart, Store, StoreError, write_manifest,
     write_shard_with_script_state,
 };
 use windlass_common::ids::{ClientId, ShardId, WorkerId};
@@ -155,8 +155,8 @@ impl Work {
             slices.push(SlicePart {
                 variable: &self.layout.variables()[slice.variable.index()].name,
                 start: slice.start,
-                values: &kept.values,
-                states: states.map(|(name, vector)| (name, vector.as_slice())).collect(),
+                values: Content::floats(&kept.values),
+                states: states.map(|(name, vector)| (name, Content::floats(vector))).collect(),
                 updates: kept.state.updates,
             });
         }
@@ -171,7 +171,7 @@ impl Work {
             shard.0,
             &slices,
             &left,
-            &image.script.part,
+            Content::Memory(&image.script.part),
         )?;
         let part = WrittenPart { file, state: image.state.clone() };
         Ok(serde_json::to_string(&part).expect("what a shard knows can be written as JSON"))
@@ -204,7 +204,7 @@ fn discard_if_incomplete<'a>(
     let listed = BTreeSet::from_iter(store.list()?);
     // A network file system may have cached its listing, so only a failed read proves that a file is missing.
     let mut unlisted = names.filter(|name| !listed.contains(*name));
-    let missing = unlisted.find(|name| matches!(store.read(name), Err(StoreError::Missing { .. })));
+    let missing = unlisted.find(|name| matches!(store.open(name), Err(StoreError::Missing { .. })));
     if let Some(directory) = missing.map(|name| Path::new(name).parent()) {
         let mut siblings = listed.iter().filter(|name| Path::new(name).parent() == directory);
         siblings.try_for_each(|name| store.delete(name))?;
@@ -214,7 +214,7 @@ fn discard_if_incomplete<'a>(
 
 #[cfg(test)]
 mod tests {
-    use windlass_checkpoint::LocalStore;
+    use windlass_checkpoint::{LocalStore, Pieces, StoredFile};
 
     use super::*;
 
@@ -223,12 +223,12 @@ mod tests {
     struct StaleListing(LocalStore);
 
     impl Store for StaleListing {
-        fn put(&self, name: &str, parts: &[&[u8]]) -> Result<(), StoreError> {
-            self.0.put(name, parts)
+        fn put_pieces(&self, name: &str, bytes: u64, pieces: &mut Pieces<'_>) -> Result<(), StoreError> {
+            self.0.put_pieces(name, bytes, pieces)
         }
 
-        fn read(&self, name: &str) -> Result<Vec<u8>, StoreError> {
-            self.0.read(name)
+        fn open(&self, name: &str) -> Result<StoredFile<'_>, StoreError> {
+            self.0.open(name)
         }
 
         fn list(&self) -> Result<Vec<String>, StoreError> {

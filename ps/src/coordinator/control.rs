@@ -10,7 +10,6 @@ use rkyv::util::AlignedVec;
 use tokio::sync::mpsc;
 use windlass_common::ids::ServerId;
 use windlass_common::ids::ShardId;
-use windlass_common::placement::Placement;
 use windlass_common::plan::Plan;
 use windlass_common::recorder::spans_max;
 use windlass_common::wire::{Body, Header, Profile, Reject, Report, Source, check_metrics};
@@ -19,13 +18,14 @@ use windlass_ps_core::coordinator::{Copy, Event};
 use windlass_transport::{Connection, FrameReceiver, FrameSender, Priority, Role};
 
 use crate::connections::error::SessionError;
+use crate::coordinator::final_model::{FinalModel, Piece};
 use crate::coordinator::message::{Input, OUTGOING_MAX, Outgoing, PlacementOnce, tell};
 
 /// Longest message to the coordinator. The records of a shard come in batches far below it.
 const CONTROL_BYTES_MAX: usize = 1 << 20;
 
 /// The coordinator learns after each piece of this size that a result is still arriving.
-const RESULT_PIECE_FLOATS: usize = 1 << 18;
+const RESULT_PIECE_FLOATS: u64 = 1 << 18;
 
 /// The state that all control sessions share.
 pub(crate) struct Control {
@@ -35,6 +35,7 @@ pub(crate) struct Control {
     pub(crate) alive: Mutex<Option<mpsc::Sender<()>>>,
     pub(crate) sessions: Arc<AtomicU64>,
     pub(crate) placement: PlacementOnce,
+    pub(crate) final_model: Arc<FinalModel>,
 }
 
 /// Serves a control stream until it ends. `first` is its first frame, which has been read.
@@ -196,24 +197,30 @@ impl Reader {
         }
         let input = match report {
             Report::Final { payload_bytes, .. } => {
-                let lengths =
-                    |of: Placement| Vec::from_iter(of.of_shard(shard).iter().map(|slice| slice.len));
-                let lengths = plan.placement().map(lengths).unwrap_or_default();
-                let values: u64 = lengths.iter().sum();
-                if payload_bytes != values * 4 {
-                    let (expected, found) = (values * 4, payload_bytes);
-                    return Err(SessionError::Refused(Reject::WrongPayload { expected, found }));
-                }
-                let mut values = Vec::from_iter(lengths.iter().map(|&len| vec![0.0_f32; len as usize]));
-                for piece in values.iter_mut().flat_map(|slice| slice.chunks_mut(RESULT_PIECE_FLOATS)) {
-                    self.receiver.payload(cast_slice_mut(piece)).await?;
-                    tell(&self.control.inputs, Input::Event(Event::ResultArriving)).await;
-                }
-                Input::Result { shard, report, values: values.into_iter().map(Arc::new).collect() }
+                self.receive_result(shard, payload_bytes).await?;
+                Input::Result { shard, report, values: Vec::new() }
             }
             report => Input::Event(Event::Report { shard, report }),
         };
         tell(&self.control.inputs, input).await;
+        Ok(())
+    }
+
+    async fn receive_result(&mut self, shard: ShardId, payload_bytes: u64) -> Result<(), SessionError> {
+        let Control { final_model, inputs, .. } = &*self.control;
+        let slices = final_model.slices_of(shard);
+        let expected = slices.iter().map(|slice| 4 * slice.len).sum();
+        if payload_bytes != expected {
+            return Err(SessionError::Refused(Reject::WrongPayload { expected, found: payload_bytes }));
+        }
+        for slice in slices {
+            for done in (0..slice.len).step_by(RESULT_PIECE_FLOATS as usize) {
+                let mut values = vec![0.0; RESULT_PIECE_FLOATS.min(slice.len - done) as usize];
+                self.receiver.payload(cast_slice_mut(&mut values)).await?;
+                final_model.add(Piece { variable: slice.variable, start: slice.start + done, values }).await;
+                tell(inputs, Input::Event(Event::ResultArriving)).await;
+            }
+        }
         Ok(())
     }
 }

@@ -40,7 +40,8 @@ pub(crate) enum Input {
     Profiles(Vec<Profile>),
     /// The emulated steps of a worker since its previous heartbeat.
     Overruns(Overruns),
-    /// A shard's part of the result, slice by slice in order.
+    /// A shard's part of the result, slice by slice in order. That of another server is empty here, since it has gone
+    /// to the model file.
     Result { shard: ShardId, report: Report, values: Vec<SliceValues> },
     /// A shard of this process.
     LocalShard { shard: ShardId, link: ShardHandle },

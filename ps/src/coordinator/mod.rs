@@ -6,6 +6,7 @@ pub(crate) mod curve;
 pub(crate) mod decisions;
 mod evaluation_points;
 pub(crate) mod event_log;
+pub(crate) mod final_model;
 pub(crate) mod message;
 pub(crate) mod profiles;
 pub(crate) mod start;

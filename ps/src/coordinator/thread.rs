@@ -26,6 +26,7 @@ use crate::coordinator::curve::Curve;
 use crate::coordinator::decisions::{DECISIONS_FILE, Decisions};
 use crate::coordinator::evaluation_points::EvaluationPoints;
 use crate::coordinator::event_log::EventLog;
+use crate::coordinator::final_model::FinalModel;
 use crate::coordinator::message::{Input, LineageEnd, Outgoing, PlacedShards, PlacementOnce};
 use crate::coordinator::profiles::Profiles;
 use crate::coordinator::start::LineageStart;
@@ -62,7 +63,7 @@ pub(crate) struct CheckpointTarget {
 pub(crate) fn spawn(
     plan: Plan,
     start: LineageStart,
-    directory: RunDirectory,
+    (directory, final_model): (RunDirectory, Arc<FinalModel>),
     checkpoints: CheckpointTarget,
     meters: Arc<Meters>,
     (to_itself, inputs): (Sender<Input>, Receiver<Input>),
@@ -106,6 +107,7 @@ pub(crate) fn spawn(
         checkpoints,
         to_itself,
         sessions: HashMap::new(),
+        final_model,
         results: BTreeMap::new(),
         effects: Vec::new(),
         undecided: String::new(),
@@ -154,6 +156,8 @@ struct Thread {
     logged: BTreeMap<ShardId, u64>,
     told: BTreeMap<ShardId, u64>,
     told_at: Instant,
+    final_model: Arc<FinalModel>,
+    /// The final parameters of the shards of this process.
     results: BTreeMap<ShardId, Vec<SliceValues>>,
     effects: Vec<Effect>,
     /// Why the last decision is not written down; empty if it is.
@@ -560,9 +564,9 @@ impl Thread {
     /// Writes the result. The model comes last, since a run that has one is complete.
     fn store(&mut self) -> Result<(), String> {
         self.write_summary(&Stop::Completed).map_err(|error| error.to_string())?;
-        let (directory, plan, results) = (self.directory.clone(), self.plan.clone(), self.results.clone());
+        let (model, results) = (Arc::clone(&self.final_model), self.results.clone());
         let (done, written) = crossbeam::channel::bounded(1);
-        std::thread::spawn(move || done.send(directory.write_model(&plan, &results)));
+        std::thread::spawn(move || done.send(model.finish(&results)));
         // A large model takes longer to write than the other processes wait for a silent coordinator.
         loop {
             match written.recv_timeout(ALIVE_EVERY) {

@@ -26,6 +26,7 @@ use crate::connections::flow_control::open_peer_sockets;
 use crate::connections::meter::Meters;
 use crate::coordinator::control::Control;
 use crate::coordinator::decisions::{self, DECISIONS_FILE};
+use crate::coordinator::final_model::FinalModel;
 use crate::coordinator::message::{Input, LineageEnd, MESSAGES_MAX, PlacedShards, PlacementOnce, tell};
 use crate::coordinator::start::{LineageStart, ResumeFrom};
 use crate::coordinator::thread::{self, CheckpointTarget};
@@ -171,10 +172,11 @@ async fn lineage(
     let (settle, mut settled) = mpsc::channel::<PlacedShards>(1);
     let placement = PlacementOnce::default();
     let from_checkpoint = start.restore.as_ref().and_then(|restore| restore.checkpoint);
+    let final_model = Arc::new(FinalModel::new(directory, plan).or_exit(Exit::Input)?);
     thread::spawn(
         plan.clone(),
         start,
-        directory.clone(),
+        (directory.clone(), Arc::clone(&final_model)),
         CheckpointTarget { checkpoint_writer: checkpoint_writer.clone(), location: checkpoints.to_owned() },
         Arc::clone(&process.host.meters),
         (inputs.clone(), receiver),
@@ -188,6 +190,7 @@ async fn lineage(
         alive: Mutex::new(Some(alive)),
         sessions: Arc::clone(&process.sessions),
         placement,
+        final_model,
     });
     let shared = process.shared(plan, envelope, Some(Arc::clone(&control)));
     let report_of = |shard: ShardId| {

@@ -1,16 +1,13 @@
-//! Writes the files that a run leaves behind: its plan, its model and its summary.
+//! Writes the files that a run leaves behind: its plan, its status and its summary.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use windlass_checkpoint::{ModelTensor, create_directory, write_file, write_model};
-use windlass_common::ids::ShardId;
+use windlass_checkpoint::{create_directory, write_file};
 use windlass_common::plan::Plan;
 use windlass_common::records::Summary;
-use windlass_ps_core::store::SliceValues;
 
 /// The folder for checkpoints in the run directory, unless another location is given.
 pub const CHECKPOINTS: &str = "checkpoints";
@@ -73,28 +70,5 @@ impl RunDirectory {
 
     pub(crate) fn write_status(&self, status: &impl serde::Serialize) -> anyhow::Result<()> {
         self.write(STATUS_FILE, &serde_json::to_vec(status)?)
-    }
-
-    /// Writes the model with the variables' own names. `shards` holds each shard's slices in order.
-    pub(crate) fn write_model(
-        &self,
-        plan: &Plan,
-        shards: &BTreeMap<ShardId, Vec<SliceValues>>,
-    ) -> anyhow::Result<()> {
-        let (variables, placement) = (&plan.model.variables, plan.placement()?);
-        let mut tensors = Vec::from_iter(variables.iter().map(|variable| ModelTensor {
-            name: &variable.name,
-            shape: &variable.shape,
-            slices: Vec::new(),
-        }));
-        // The slices of a variable lie on the shards in order.
-        for (&shard, slices) in shards {
-            for (slice, values) in placement.of_shard(shard).iter().zip(slices) {
-                tensors[slice.variable.index()].slices.push(values);
-            }
-        }
-        let (path, names) = (self.0.join(MODEL_FILE), windlass_checkpoint::metadata(&plan.data.schema));
-        write_model(&path, tensors, plan.result_schema().scale.as_ref(), names)
-            .with_context(|| format!("could not write {}", path.display()))
     }
 }

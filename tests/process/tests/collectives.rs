@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use tempfile::TempDir;
+use windlass_checkpoint::Content;
 use windlass_common::ids::{GroupId, ServerId, WorkerId};
 use windlass_common::kernels::elementwise::{Element, Reduction};
 use windlass_common::layout::{Initial, Variable};
@@ -97,8 +98,8 @@ impl Run {
         let directory = folder.path().join("run");
         fs::create_dir(&directory).unwrap();
         let checkpoints = directory.join("checkpoints").display().to_string();
-        begin_with(&directory, &checkpoints, &plan, &[1.0; PARAMETERS], b"initial", Progress::default())
-            .unwrap();
+        let (parameters, state) = (Content::floats(&[1.0; PARAMETERS]), Content::Memory(b"initial"));
+        begin_with(&directory, &checkpoints, &plan, parameters, state, Progress::default()).unwrap();
         let (address, authority) = (reserve_address(), RunAuthority::new("run").unwrap());
         let mut run = Self { servers: Vec::new(), relay: None, plan, address, authority, folder };
         run.start_servers();

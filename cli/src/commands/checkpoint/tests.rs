@@ -3,7 +3,9 @@
 use std::fs;
 use std::path::PathBuf;
 
-use windlass_checkpoint::{LocalStore, Manifest, SlicePart, shard_file, write_manifest, write_shard};
+use windlass_checkpoint::{
+    Content, LocalStore, Manifest, SlicePart, shard_file, write_manifest, write_shard,
+};
 use windlass_common::layout::{Initial, Variable};
 
 use super::*;
@@ -36,8 +38,13 @@ impl Run {
     /// Writes a checkpoint with the first `elements` of the 4 elements of `w`.
     fn write(&self, number: u64, elements: usize) {
         let store = self.store();
-        let of =
-            |variable, start, values| SlicePart { variable, start, values, states: vec![], updates: number };
+        let of = |variable, start, values| SlicePart {
+            variable,
+            start,
+            values: Content::floats(values),
+            states: vec![],
+            updates: number,
+        };
         let w = [number as f32, 2.0, 3.0, 4.0];
         let files = vec![
             write_shard(&store, number, 0, &[of("w", 0, &w[..2])], &[]).unwrap(),

@@ -73,7 +73,7 @@ async fn serve(
     mut requests: mpsc::Receiver<Request>,
 ) -> io::Result<()> {
     let mut connection = Connection::new(listener.accept().await?.0, Role::Observer, from_script);
-    connection.handshake(hello, false).await?;
+    connection.handshake(hello, None).await?;
     while let Some(Request { parameters, reply }) = requests.recv().await {
         connection.write(&"evaluate").await?;
         connection.write_parameters(&parameters).await?;

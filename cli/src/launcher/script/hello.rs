@@ -48,7 +48,7 @@ pub(super) struct Hello {
     /// Whether this process evaluates the model instead of training it.
     evaluates: bool,
     /// Whether the run may start from this process's parameters, so that it must send them with its declaration.
-    sends_parameters: bool,
+    pub(super) sends_parameters: bool,
     /// In federated modes without rounds, a limit on the updates of all clients together.
     client_updates: Option<u64>,
     /// What torchrun would tell a process about its node and its restarts.
@@ -91,7 +91,7 @@ impl Hello {
             extends: options.extends,
             starts_over: false,
             evaluates: false,
-            sends_parameters: false,
+            sends_parameters: options.sends_parameters,
             client_updates: options.client_updates,
             local_rank: local.index,
             local_size: local.count,

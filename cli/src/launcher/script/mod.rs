@@ -9,6 +9,7 @@ mod options;
 mod requests;
 mod resources;
 mod socket;
+mod spool;
 
 use std::ffi::OsString;
 use std::fs;
@@ -36,6 +37,7 @@ pub(super) use options::ScriptOptions;
 use requests::Requests;
 use socket::Sockets;
 pub(super) use socket::{Admission, Declared};
+pub(super) use spool::Spool;
 
 /// The environment variable through which a script finds the launcher. It holds the path of a socket.
 const SOCKET_VARIABLE: &str = "WINDLASS";
@@ -91,7 +93,7 @@ impl ScriptWorkers {
         }
         let hello = Hello::new(plan, run, &options);
         let requests = Arc::new(Requests::new(run, &plan.cluster, options.restarts));
-        let sockets = Sockets::listen(directory.path(), &hello, &workers, &requests)?;
+        let sockets = Sockets::listen(directory.path(), run, &hello, &workers, &requests)?;
         let (command, local_rank) = (command.to_vec(), node.map(Node::local_rank));
         let modules = options.modules_file.iter().map(|file| (MODULES_VARIABLE.into(), file.into()));
         let environment = node.into_iter().flat_map(Node::environment).chain(modules).collect();

@@ -13,6 +13,8 @@ pub(crate) struct ScriptOptions {
     pub(super) init_from: Option<PathBuf>,
     /// Whether this launch extends a finished run, whose result is `init_from`.
     pub(super) extends: bool,
+    /// Whether the servers start from the parameters that the script declares.
+    pub(super) sends_parameters: bool,
     pub(super) node: Option<Node>,
     pub(super) restarts: u32,
     pub(super) modules_file: Option<PathBuf>,
@@ -25,6 +27,7 @@ impl ScriptOptions {
         Self {
             init_from: None,
             extends: false,
+            sends_parameters: false,
             node: launch.node.clone(),
             restarts: launch.restarts,
             modules_file: launch.modules_file.clone(),
@@ -37,8 +40,13 @@ impl ScriptOptions {
         Self { init_from, ..self }
     }
 
+    /// Starts a new run, from this model file or else from the script's own parameters.
+    pub(crate) fn starting(self, init_from: Option<PathBuf>) -> Self {
+        Self { init_from, sends_parameters: true, ..self }
+    }
+
     /// Starts from the result of the finished run in this directory.
     pub(crate) fn extending(self, run: &Path) -> Self {
-        Self { init_from: Some(run.join(MODEL_FILE)), extends: true, ..self }
+        Self { init_from: Some(run.join(MODEL_FILE)), extends: true, sends_parameters: true, ..self }
     }
 }

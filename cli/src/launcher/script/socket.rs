@@ -19,6 +19,7 @@ use windlass_transport::Role;
 
 use super::hello::Hello;
 use super::requests::{Request, Requests};
+use super::spool::Spool;
 use crate::config::ModelSpec;
 use crate::error::{OrExit, Outcome};
 
@@ -26,9 +27,8 @@ use crate::error::{OrExit, Outcome};
 #[derive(Debug)]
 pub(crate) struct Declared {
     pub(crate) spec: ModelSpec,
-    pub(crate) parameters: Vec<f32>,
-    /// Opaque bytes that are stored with the parameters.
-    pub(crate) state: Vec<u8>,
+    /// The parameters and the state, if the process was asked for them.
+    pub(crate) initial: Option<Spool>,
 }
 
 /// The launcher's answer to a declaration or a request.
@@ -63,9 +63,11 @@ pub(super) struct Sockets {
 }
 
 impl Sockets {
-    /// Opens a socket for each worker, and serves the processes that connect.
+    /// Opens a socket for each worker, and serves the processes that connect. Initial parameters are held in `run`,
+    /// since temporary directories are often small or in memory.
     pub(super) fn listen(
         directory: &Path,
+        run: &Path,
         hello: &Hello,
         workers: &[WorkerId],
         requests: &Arc<Requests>,
@@ -77,7 +79,7 @@ impl Sockets {
         for (offset, &worker) in (0..).zip(workers) {
             let listener = bind(&path(directory, worker))?;
             let (mut hello, admissions, sender) = (hello.clone(), admissions.clone(), sender.take());
-            let (role, requests) = (Role::Worker(worker), Arc::clone(requests));
+            let (role, requests, run) = (Role::Worker(worker), Arc::clone(requests), run.to_owned());
             hello.local_rank += offset;
             tasks.spawn(async move {
                 // One process at a time uses the socket. After a restart, the next one connects.
@@ -85,7 +87,7 @@ impl Sockets {
                     (hello.rank, hello.starts_over) = (worker.0, requests.on_connect(role));
                     hello.restarts = requests.restarts_so_far(role);
                     let connection = Connection::new(stream, role, &requests);
-                    if let Err(error) = serve(connection, &hello, &admissions, sender.as_ref()).await {
+                    if let Err(error) = serve(connection, &hello, &run, &admissions, sender.as_ref()).await {
                         tracing::debug!(%error, rank = hello.rank, "a script disconnected");
                     }
                 }
@@ -124,13 +126,15 @@ fn path(directory: &Path, worker: WorkerId) -> PathBuf {
 async fn serve(
     mut connection: Connection<'_>,
     hello: &Hello,
+    run: &Path,
     admissions: &Admissions,
     declarations: Option<&mpsc::Sender<Declared>>,
 ) -> io::Result<()> {
     let worker = WorkerId(hello.rank);
-    // After admission, the parameters would only occupy memory.
+    // After admission, the parameters are of no use.
     let declarations = declarations.filter(|_| !admissions.borrow().contains_key(&worker));
-    let declared = connection.handshake(hello, declarations.is_some()).await?;
+    let wants_parameters = hello.sends_parameters && declarations.is_some();
+    let declared = connection.handshake(hello, wants_parameters.then_some(run)).await?;
     connection.requests.on_declaration(connection.role, &declared.spec);
     if let Some(sender) = declarations {
         let _ = sender.try_send(declared);
@@ -168,27 +172,23 @@ impl<'a> Connection<'a> {
         Self { stream: BufReader::new(stream), role, requests }
     }
 
-    /// Greets the process, and reads its declaration. The process sends parameters and state only if they are wanted.
-    pub(super) async fn handshake(&mut self, hello: &Hello, wants_parameters: bool) -> io::Result<Declared> {
-        self.write(&hello.wanting_parameters(wants_parameters)).await?;
+    /// Greets the process, and reads its declaration. The process sends parameters and state only if there is a directory
+    /// to hold them.
+    pub(super) async fn handshake(
+        &mut self,
+        hello: &Hello,
+        directory: Option<&Path>,
+    ) -> io::Result<Declared> {
+        self.write(&hello.wanting_parameters(directory.is_some())).await?;
         let spec: ModelSpec = self.read().await?;
         let Some(count) = spec.parameter_count() else {
             let message = format!("a model may have at most {VALUES_MAX} parameters");
             self.write(&Answer::Refused(message.clone())).await?;
             return Err(io::Error::other(message));
         };
-        if !wants_parameters {
-            return Ok(Declared { spec, parameters: Vec::new(), state: Vec::new() });
-        }
-        let mut parameters = vec![0.0_f32; usize::try_from(count).map_err(io::Error::other)?];
-        self.stream.read_exact(bytemuck::cast_slice_mut(&mut parameters)).await?;
-        // The buffer grows as the bytes arrive, so a wrong length allocates nothing.
-        let mut state = Vec::new();
-        (&mut self.stream).take(spec.state_bytes).read_to_end(&mut state).await?;
-        if state.len() as u64 != spec.state_bytes {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        Ok(Declared { spec, parameters, state })
+        let Some(directory) = directory else { return Ok(Declared { spec, initial: None }) };
+        let initial = Spool::receive(&mut self.stream, directory, (4 * count, spec.state_bytes)).await?;
+        Ok(Declared { spec, initial: Some(initial) })
     }
 
     /// Reads the next message, and handles any requests that precede it.
@@ -279,10 +279,16 @@ mod tests {
     fn listen() -> (TempDir, Arc<Requests>, Sockets) {
         let (run, plan) = (tempfile::tempdir().unwrap(), script_plan("", "average"));
         std::fs::create_dir(run.path().join(LOGS)).unwrap();
-        let hello = Hello::new(&plan, run.path(), &ScriptOptions::default());
+        let hello = Hello::new(&plan, run.path(), &ScriptOptions::default().starting(None));
         let requests = Arc::new(Requests::new(run.path(), &plan.cluster, 0));
-        let sockets = Sockets::listen(run.path(), &hello, &[WORKER], &requests).unwrap();
+        let sockets = Sockets::listen(run.path(), run.path(), &hello, &[WORKER], &requests).unwrap();
         (run, requests, sockets)
+    }
+
+    /// The parameters and the state that the worker has sent.
+    async fn declared(sockets: &mut Sockets) -> [Vec<u8>; 2] {
+        let spool = sockets.declared().await.initial.unwrap();
+        spool.contents().unwrap().map(|content| content.load().unwrap().into_owned())
     }
 
     #[tokio::test]
@@ -291,8 +297,7 @@ mod tests {
         let (mut process, _) = Process::connect(&sockets).await;
         process.send(json!({ "warning": "early" }), &[]).await;
         process.declare(3, b"a\nb").await;
-        let declared = sockets.declared().await;
-        assert_eq!((declared.parameters, declared.state), (vec![2.0], b"a\nb".to_vec()));
+        assert_eq!(declared(&mut sockets).await, [&2.0_f32.to_le_bytes()[..], b"a\nb"]);
         sockets.admit(
             WORKER,
             Admission { coordinator: "here".into(), identity: "id".into(), connect_timeout_s: 1 },
@@ -325,6 +330,6 @@ mod tests {
         let (_run, _, mut sockets) = listen();
         Process::connect(&sockets).await.0.declare(u64::MAX, b"short").await;
         Process::connect(&sockets).await.0.declare(5, b"whole").await;
-        assert_eq!(sockets.declared().await.state, b"whole");
+        assert_eq!(declared(&mut sockets).await[1], b"whole");
     }
 }

@@ -62,6 +62,12 @@ fn large(store: &dyn Store) {
     let parts: Vec<&[u8]> = bytes.chunks(3_333_333).collect();
     store.put("large/file", &parts).unwrap();
     assert!(store.read("large/file").unwrap() == bytes, "the large file came back otherwise");
+    // A source that fails halfway leaves the old file.
+    for length in [10, bytes.len()] {
+        let pieces = [Ok(bytes[1..length].into()), Err(std::io::Error::other("the source has failed"))];
+        assert!(store.put_pieces("large/file", length as u64, &mut pieces.into_iter()).is_err());
+        assert!(store.read("large/file").unwrap() == bytes);
+    }
     store.delete("large/file").unwrap();
 }
 

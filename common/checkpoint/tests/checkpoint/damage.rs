@@ -9,7 +9,7 @@ use windlass_checkpoint::{
 
 use crate::faults::{Fault, FaultyStore};
 use crate::support::{
-    STATES, Watched, assert_holds, bits, cut, floats, holding, manifest, small, write, write_shards,
+    ReadOne, STATES, Watched, assert_holds, bits, cut, floats, holding, manifest, small, write, write_shards,
 };
 
 fn sound() -> Arc<FaultyStore> {
@@ -207,7 +207,7 @@ fn a_file_that_is_whole_but_holds_other_slices_is_noticed() {
     let slice = windlass_checkpoint::SlicePart {
         variable: "w",
         start: 0,
-        values: &values,
+        values: windlass_checkpoint::Content::floats(&values),
         states: vec![],
         updates: 7,
     };

@@ -4,10 +4,10 @@
 //! draws from a random stream of its own, so that one more draw in one of them changes no other.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io::ErrorKind;
+use std::io::{self, Cursor, ErrorKind};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use windlass_checkpoint::{Store, StoreError, parts};
+use windlass_checkpoint::{Pieces, Store, StoreError, StoredFile, parts};
 use windlass_common::rng::{Purpose, Rng};
 
 /// A fault of one operation.
@@ -194,9 +194,11 @@ impl State {
 }
 
 impl Store for FaultyStore {
-    fn put(&self, name: &str, content: &[&[u8]]) -> Result<(), StoreError> {
+    fn put_pieces(&self, name: &str, length: u64, pieces: &mut Pieces<'_>) -> Result<(), StoreError> {
         parts(name)?;
-        let mut bytes = content.concat();
+        let pieces: io::Result<Vec<_>> = pieces.collect();
+        let mut bytes = pieces.map_err(|error| Self::failed("write", name, error.kind()))?.concat();
+        assert_eq!(bytes.len() as u64, length);
         let (mut state, fault, mut rng) = self.begin(Operation::Put);
         match fault {
             Some(Fault::Full) => return Err(Self::failed("write", name, ErrorKind::StorageFull)),
@@ -215,7 +217,7 @@ impl Store for FaultyStore {
         Ok(())
     }
 
-    fn read(&self, name: &str) -> Result<Vec<u8>, StoreError> {
+    fn open(&self, name: &str) -> Result<StoredFile<'_>, StoreError> {
         parts(name)?;
         let (state, fault, mut rng) = self.begin(Operation::Read);
         if fault == Some(Fault::Unreadable) {
@@ -227,7 +229,11 @@ impl Store for FaultyStore {
             let bit = rng.below(bytes.len() as u64 * 8);
             bytes[(bit / 8) as usize] ^= 1 << (bit % 8);
         }
-        Ok(bytes)
+        Ok(StoredFile {
+            location: name.to_owned(),
+            bytes: bytes.len() as u64,
+            reader: Box::new(Cursor::new(bytes)),
+        })
     }
 
     fn list(&self) -> Result<Vec<String>, StoreError> {

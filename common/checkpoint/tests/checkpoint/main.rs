@@ -7,5 +7,6 @@ mod export;
 mod faults;
 mod history;
 mod recut;
+mod streaming;
 mod support;
 mod torn;

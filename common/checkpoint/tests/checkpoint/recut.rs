@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 use windlass_checkpoint::{
-    Checkpoint, Kind, LeftPart, Request, SlicePart, Store, folder, write_manifest, write_shard,
+    Checkpoint, Content, Kind, LeftPart, Request, SlicePart, Store, write_manifest, write_shard,
 };
 
-use crate::support::{Cut, STATES, Watched, assert_holds, bits, floats, manifest, write};
+use crate::support::{Cut, ReadOne, STATES, Watched, bits, floats, manifest, write};
 
 /// Cuts a variable at these places and gives each piece a shard and a number of updates.
 fn pieces(variable: &str, len: u64, places: &[u64], shards: &[u32]) -> Vec<Cut> {
@@ -73,7 +73,6 @@ proptest! {
         }
 
         // The same in one go: each file is read once at most, and no other is.
-        checkpoint.release();
         watched.take();
         let mut outs: Vec<Vec<f32>> = asked.iter().map(|a| vec![0.0; a.3.len()]).collect();
         let mut requests: Vec<Request<'_>> = asked
@@ -93,34 +92,18 @@ proptest! {
     }
 }
 
-#[test]
-fn slices_in_the_order_of_the_files_cost_one_reading_of_each() {
-    let watched = Watched::new();
-    let store: Arc<dyn Store> = watched.clone();
-    let cuts: Vec<Cut> =
-        (0..4).flat_map(|shard| pieces(&format!("v{shard}"), 100, &[30, 60], &[shard])).collect();
-    write(&*store, 1, &cuts).unwrap();
-    let checkpoint = Checkpoint::open(&store, 1).unwrap();
-    watched.take();
-    assert_holds(&checkpoint, &cuts);
-    let reads = watched.take();
-    assert_eq!(reads.len(), 4);
-    assert!(reads.iter().all(|(file, &reads)| file.starts_with(&folder(1)) && reads == 1), "{reads:?}");
-    // It was the last one; after that it is read anew.
-    checkpoint.read("v3", Kind::Values, 0, &mut [0.0]).unwrap();
-    assert!(watched.take().is_empty());
-    checkpoint.release();
-    checkpoint.read("v3", Kind::Values, 0, &mut [0.0]).unwrap();
-    assert_eq!(watched.take().len(), 1);
-}
-
 /// A vector over all slices of a file is cut anew like the slices; what only one of two files has is 0 in the
 /// other's.
 #[test]
 fn what_was_left_out_is_cut_anew() {
     let store: Arc<dyn Store> = Watched::new();
-    let slice =
-        |variable, start, values| SlicePart { variable, start, values, states: Vec::new(), updates: 1 };
+    let slice = |variable, start, values| SlicePart {
+        variable,
+        start,
+        values: Content::floats(values),
+        states: Vec::new(),
+        updates: 1,
+    };
     let left = |name: &str, values| LeftPart { name: name.into(), values };
     let [a, b, c] = [[1.0, 2.0, 3.0], [4.0, 5.0, 6.0], [7.0, 8.0, 9.0]];
     let (both, other) = ([10.0, 20.0, 30.0, 70.0, 80.0, 90.0], [40.0, 50.0, 60.0]);

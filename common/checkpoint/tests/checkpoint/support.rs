@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use windlass_checkpoint::{
-    Checkpoint, Kind, Manifest, ShardFile, SlicePart, Store, StoreError, write_manifest, write_shard,
+    Checkpoint, Content, Damage, Kind, Manifest, Pieces, Request, ShardFile, SlicePart, Store, StoreError,
+    StoredFile, write_manifest, write_shard,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -81,8 +82,8 @@ pub(crate) fn write_shards(
             .map(|(cut, [values, first, second])| SlicePart {
                 variable: &cut.variable,
                 start: cut.start,
-                values,
-                states: vec![(STATES[0], first), (STATES[1], second)],
+                values: Content::floats(values),
+                states: vec![(STATES[0], Content::floats(first)), (STATES[1], Content::floats(second))],
                 updates: cut.updates,
             })
             .collect();
@@ -95,6 +96,18 @@ pub(crate) fn write_shards(
 pub(crate) fn write(store: &dyn Store, number: u64, cuts: &[Cut]) -> Result<(), StoreError> {
     let files = write_shards(store, number, cuts)?;
     write_manifest(store, &manifest(number, files))
+}
+
+pub(crate) trait ReadOne {
+    /// Reads a part of a variable. Returns how often the optimizer had changed it.
+    fn read(&self, variable: &str, kind: Kind<'_>, start: u64, out: &mut [f32]) -> Result<u64, Damage>;
+}
+
+impl ReadOne for Checkpoint {
+    fn read(&self, variable: &str, kind: Kind<'_>, start: u64, out: &mut [f32]) -> Result<u64, Damage> {
+        let mut requests = [Request { variable, kind, start, out, updates: 0 }];
+        self.read_all(&mut requests).map(|()| requests[0].updates)
+    }
 }
 
 /// Whether a checkpoint holds what `write` wrote.
@@ -156,14 +169,14 @@ impl Watched {
 }
 
 impl Store for Watched {
-    fn put(&self, name: &str, parts: &[&[u8]]) -> Result<(), StoreError> {
-        self.store.put(name, parts)
+    fn put_pieces(&self, name: &str, bytes: u64, pieces: &mut Pieces<'_>) -> Result<(), StoreError> {
+        self.store.put_pieces(name, bytes, pieces)
     }
 
-    fn read(&self, name: &str) -> Result<Vec<u8>, StoreError> {
+    fn open(&self, name: &str) -> Result<StoredFile<'_>, StoreError> {
         *self.reads.lock().expect("nobody panics with it").entry(name.to_owned()).or_default() += 1;
         self.pass(Fault::Unreadable);
-        self.store.read(name)
+        self.store.open(name)
     }
 
     fn list(&self) -> Result<Vec<String>, StoreError> {

@@ -9,7 +9,7 @@ use windlass_checkpoint::{
 use windlass_common::rng::{Purpose, Rng};
 
 use crate::faults::{Fault, FaultyStore};
-use crate::support::{Cut, Watched, assert_holds, bits, cut, floats, holding, small, write};
+use crate::support::{Cut, ReadOne, Watched, assert_holds, bits, cut, floats, holding, small, write};
 
 const CHECKPOINTS: u64 = 6;
 

@@ -103,8 +103,7 @@ impl<B: PushedGradient> Shard<B> {
         image: Image,
     ) -> Result<Self, PlanError> {
         let Image { state, slices, residuals, script } = image;
-        let mut shard = Self::new(plan, run, lineage, id)?;
-        shard.begin_with(plan, state.version, slices)?;
+        let mut shard = Self::with_slices(plan, (run, lineage, id), state.version, slices)?;
         shard.ledger = Ledger::restored(rules::outcomes_max(plan), &state.workers);
         shard.left = ResidualCollector::new(plan, residuals);
         shard.open = state.open;

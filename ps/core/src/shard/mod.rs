@@ -183,6 +183,29 @@ impl<B: PushedGradient> Shard<B> {
     /// If the plan cannot be placed; a checked plan can.
     pub fn new(plan: &Plan, run: RunId, lineage: Lineage, id: ShardId) -> Result<Self, PlanError> {
         let (layout, placement) = (plan.layout()?, plan.placement()?);
+        let store = Store::new(&layout, &placement, id, plan.optimizer, plan.seed, plan.checkpoints.every);
+        Self::with_store(plan, (run, lineage, id), store, None)
+    }
+
+    /// Makes a shard that has these slices instead of its initial values.
+    fn with_slices(
+        plan: &Plan,
+        (run, lineage, id): (RunId, Lineage, ShardId),
+        version: Version,
+        slices: Vec<SliceState>,
+    ) -> Result<Self, PlanError> {
+        let references = slices.iter().map(|slice| slice.reference.clone()).collect();
+        let store = Store::restored(&plan.placement()?, id, plan.optimizer, version, slices);
+        Self::with_store(plan, (run, lineage, id), store, references)
+    }
+
+    fn with_store(
+        plan: &Plan,
+        (run, lineage, id): (RunId, Lineage, ShardId),
+        store: Store,
+        references: Option<Vec<SliceValues>>,
+    ) -> Result<Self, PlanError> {
+        let (layout, placement) = (plan.layout()?, plan.placement()?);
         let (apply, release) = rules::rules(plan);
         let mut shard = Self {
             run,
@@ -196,7 +219,7 @@ impl<B: PushedGradient> Shard<B> {
             by_work: plan.training.interval.is_some(),
             schedule: plan.schedule.clone(),
             goal: plan.goal(),
-            store: Store::new(&layout, &placement, id, plan.optimizer, plan.seed, plan.checkpoints.every),
+            store,
             ledger: Ledger::new(rules::outcomes_max(plan)),
             started: false,
             open: Step(0),
@@ -225,26 +248,10 @@ impl<B: PushedGradient> Shard<B> {
         };
         shard.store.expect_kept(rules::versions_kept(plan));
         shard.store.update_by(&placement, &plan.model.updates);
-        shard.send_in(plan.codecs.pull, None);
+        shard.send_in(plan.codecs.pull, references);
         shard.keep_snapshot_if_due(&mut Vec::new());
         shard.averaging = Averaging::new(plan, || shard.image());
         Ok(shard)
-    }
-
-    /// Replaces the initial values by these.
-    fn begin_with(
-        &mut self,
-        plan: &Plan,
-        version: Version,
-        slices: Vec<SliceState>,
-    ) -> Result<(), PlanError> {
-        let references = slices.iter().map(|slice| slice.reference.clone()).collect();
-        let (placement, id) = (plan.placement()?, self.shape.shard);
-        self.store = Store::restored(&placement, id, plan.optimizer, version, slices);
-        self.store.expect_kept(rules::versions_kept(plan));
-        self.store.update_by(&placement, &plan.model.updates);
-        self.send_in(plan.codecs.pull, references);
-        Ok(())
     }
 
     /// Sets the codec in which workers are sent values.

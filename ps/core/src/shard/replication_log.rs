@@ -27,7 +27,7 @@ use super::{Effect, Held, NOBODY, Shard};
 use crate::Time;
 use crate::ledger::Ledger;
 use crate::rules;
-use crate::store::{Compensated, Made, PushedGradient, SliceState, SliceValues, Store, spare};
+use crate::store::{Compensated, Made, PushedGradient, Shape, SliceState, SliceValues, Store, spare};
 
 /// Versions between two comparisons of the digests of primary and standby.
 pub const DIGEST_EVERY: u64 = 1000;
@@ -379,15 +379,13 @@ impl<B: PushedGradient> Shard<B> {
         floats: &[f32],
     ) -> Result<Self, ReplicationError> {
         let placed = |error: PlanError| ReplicationError::Refused(error.to_string());
-        let mut shard = Self::new(plan, run, lineage, id).map_err(placed)?;
+        let shape = Shape::new(&plan.placement().map_err(placed)?, id, plan.codecs);
         let (floats, state) = split_state(floats, whole.state)?;
-        shard.stage = whole.stage;
-        shard.publications = Publications::restored(whole.publication, whole.assignments, state);
         let vectors = plan.optimizer.state_names().len();
         let has_reference = Patch::of(plan.codecs.pull).is_some();
-        let (values, has_previous) = (shard.shape.values(), whole.previous.is_some());
+        let (values, has_previous) = (shape.values(), whole.previous.is_some());
         let expected = values * (1 + vectors as u64 + u64::from(has_reference) + u64::from(has_previous));
-        if expected != floats.len() as u64 || whole.updates.len() != shard.shape.parts.len() {
+        if expected != floats.len() as u64 || whole.updates.len() != shape.parts.len() {
             return Err(ReplicationError::Length { expected, found: floats.len() as u64 });
         }
         let mut rest = floats;
@@ -396,7 +394,7 @@ impl<B: PushedGradient> Shard<B> {
             rest = later;
             now.to_vec()
         };
-        let parts = shard.shape.parts.clone();
+        let parts = shape.parts;
         let slices = parts.iter().zip(&whole.updates).map(|(part, &updates)| {
             let values = Arc::new(take(part.values));
             let vectors = (0..vectors).map(|_| Arc::new(take(part.values))).collect();
@@ -404,7 +402,9 @@ impl<B: PushedGradient> Shard<B> {
             SliceState { values, state: State { vectors, updates }, reference }
         });
         let slices = slices.collect();
-        shard.begin_with(plan, whole.version, slices).map_err(placed)?;
+        let mut shard = Self::with_slices(plan, (run, lineage, id), whole.version, slices).map_err(placed)?;
+        shard.stage = whole.stage;
+        shard.publications = Publications::restored(whole.publication, whole.assignments, state);
         shard.previous = whole.previous.map(|p| {
             let slices = parts.iter().map(|&part| (part, Arc::new(take(part.values)))).collect();
             let made = Made { examples: p.examples, pushes: p.pushes, at: Time(p.made_us) };

@@ -1,0 +1,90 @@
+//! Describes bytes that are to be written, which need not be in memory.
+
+use std::borrow::Cow;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+
+/// The most bytes of a file that are in memory at a time while it is copied.
+pub(crate) const PIECE_BYTES: u64 = 8 << 20;
+
+/// Consecutive pieces of a file.
+pub type Pieces<'a> = dyn Iterator<Item = io::Result<Cow<'a, [u8]>>> + Send + 'a;
+
+/// Bytes that are written to a checkpoint.
+#[derive(Clone, Copy, Debug)]
+pub enum Content<'a> {
+    /// Bytes in memory, which are not copied.
+    Memory(&'a [u8]),
+    /// A part of a file.
+    File {
+        /// The file. Its position is not used.
+        file: &'a File,
+        /// The offset of the first byte.
+        start: u64,
+        /// The number of bytes.
+        bytes: u64,
+    },
+    /// One float, repeated.
+    Repeated {
+        /// The float.
+        value: f32,
+        /// The number of floats.
+        count: u64,
+    },
+}
+
+impl<'a> Content<'a> {
+    /// The bytes of these floats.
+    pub fn floats(floats: &'a [f32]) -> Self {
+        Self::Memory(bytemuck::cast_slice(floats))
+    }
+
+    /// The number of bytes.
+    pub fn bytes(&self) -> u64 {
+        match *self {
+            Self::Memory(memory) => memory.len() as u64,
+            Self::File { bytes, .. } => bytes,
+            Self::Repeated { count, .. } => 4 * count,
+        }
+    }
+
+    /// The bytes in this range.
+    ///
+    /// # Panics
+    /// If the range is out of bounds, or cuts a repeated float.
+    pub fn slice(&self, Range { start: from, end }: Range<u64>) -> Self {
+        assert!(from <= end && end <= self.bytes(), "bytes {from}..{end} of {}", self.bytes());
+        match *self {
+            Self::Memory(memory) => Self::Memory(&memory[from as usize..end as usize]),
+            Self::File { file, start, .. } => Self::File { file, start: start + from, bytes: end - from },
+            Self::Repeated { value, .. } => {
+                assert!(from % 4 == 0 && end % 4 == 0, "bytes {from}..{end} of floats");
+                Self::Repeated { value, count: (end - from) / 4 }
+            }
+        }
+    }
+
+    /// Produces the bytes piece by piece.
+    pub(crate) fn pieces(self) -> impl Iterator<Item = io::Result<Cow<'a, [u8]>>> + Send {
+        let starts = (0..self.bytes()).step_by(PIECE_BYTES as usize);
+        starts.map(move |start| self.slice(start..self.bytes().min(start + PIECE_BYTES)).load())
+    }
+
+    /// Reads all of the bytes into memory.
+    ///
+    /// # Errors
+    /// If the file cannot be read.
+    pub fn load(self) -> io::Result<Cow<'a, [u8]>> {
+        match self {
+            Self::Memory(memory) => Ok(memory.into()),
+            Self::File { file, start, bytes } => {
+                let mut piece = vec![0; bytes as usize];
+                file.read_exact_at(&mut piece, start)?;
+                Ok(piece.into())
+            }
+            Self::Repeated { value, count } => Ok(value.to_le_bytes().repeat(count as usize).into()),
+        }
+    }
+}

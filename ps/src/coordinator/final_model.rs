@@ -1,0 +1,171 @@
+//! Collects the final parameters of all shards in the model file, without holding those of other servers in memory.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use bytemuck::cast_slice;
+use parking_lot::Mutex;
+use windlass_checkpoint::ModelWriter;
+use windlass_common::ids::{ShardId, VariableId};
+use windlass_common::placement::{Placement, Slice};
+use windlass_common::plan::Plan;
+use windlass_ps_core::store::SliceValues;
+
+use crate::run::directory::{MODEL_FILE, RunDirectory};
+
+/// Received parameters are written to the file whenever there are this many bytes of them.
+const BATCH_BYTES: usize = 16 << 20;
+/// How long a sender waits for the disk. After that, more is held in memory, so that the sender does not time out.
+const WRITE_WAIT: Duration = Duration::from_secs(5);
+
+/// Consecutive parameters of one variable.
+pub(crate) struct Piece {
+    pub(crate) variable: VariableId,
+    /// The index of the first one within the variable.
+    pub(crate) start: u64,
+    pub(crate) values: Vec<f32>,
+}
+
+/// The model file of one lineage.
+pub(crate) struct FinalModel {
+    path: PathBuf,
+    placement: Placement,
+    writer: Mutex<ModelWriter>,
+    received: Mutex<Received>,
+}
+
+/// What has arrived from other servers and is not durable yet. A full disk therefore loses nothing.
+#[derive(Default)]
+struct Received {
+    pieces: Vec<Piece>,
+    bytes_since_write: usize,
+}
+
+impl FinalModel {
+    pub(crate) fn new(directory: &RunDirectory, plan: &Plan) -> anyhow::Result<Self> {
+        let path = directory.path().join(MODEL_FILE);
+        let variables = Vec::from_iter(plan.model.variables.iter().map(|v| (&v.name[..], &v.shape[..])));
+        let writer = ModelWriter::new(&path, &variables, &plan.result_schema())?;
+        Ok(Self::with_writer(path, plan.placement()?, writer))
+    }
+
+    fn with_writer(path: PathBuf, placement: Placement, writer: ModelWriter) -> Self {
+        Self { path, placement, writer: Mutex::new(writer), received: Mutex::default() }
+    }
+
+    /// The slices of a shard, in the order in which its server sends them.
+    pub(crate) fn slices_of(&self, shard: ShardId) -> &[Slice] {
+        self.placement.of_shard(shard)
+    }
+
+    /// Takes parameters that another server has sent.
+    pub(crate) async fn add(self: &Arc<Self>, piece: Piece) {
+        if self.received.lock().add(piece) {
+            let model = Arc::clone(self);
+            let writing = tokio::task::spawn_blocking(move || {
+                let mut writer = model.writer.lock();
+                // Another sender may have written the batch meanwhile.
+                if model.received.lock().is_due() {
+                    // If this fails, `finish` tries again and reports the error.
+                    let _ = model.write_received(&mut writer, |writer| writer.sync());
+                }
+            });
+            let _ = tokio::time::timeout(WRITE_WAIT, writing).await;
+        }
+    }
+
+    /// Adds the shards of this server, and completes the file. This can be repeated after an error.
+    pub(crate) fn finish(&self, local: &BTreeMap<ShardId, Vec<SliceValues>>) -> anyhow::Result<()> {
+        let finished = self.write_received(&mut self.writer.lock(), |writer| {
+            for (&shard, slices) in local {
+                for (slice, values) in self.slices_of(shard).iter().zip(slices) {
+                    writer.write(slice.variable.index(), 4 * slice.start, cast_slice(values))?;
+                }
+            }
+            writer.finish()
+        });
+        finished.with_context(|| format!("could not write {}", self.path.display()))
+    }
+
+    /// Writes the received pieces, and frees them if `make_durable` succeeds.
+    fn write_received(
+        &self,
+        writer: &mut ModelWriter,
+        make_durable: impl FnOnce(&mut ModelWriter) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let Received { pieces, .. } = std::mem::take(&mut *self.received.lock());
+        let write =
+            |piece: &Piece| writer.write(piece.variable.index(), 4 * piece.start, cast_slice(&piece.values));
+        let written = pieces.iter().try_for_each(write).and_then(|()| make_durable(writer));
+        if written.is_err() {
+            self.received.lock().pieces.splice(..0, pieces);
+        }
+        written
+    }
+}
+
+impl Received {
+    /// Returns whether a batch is due.
+    fn add(&mut self, piece: Piece) -> bool {
+        self.bytes_since_write += size_of_val(&piece.values[..]);
+        self.pieces.push(piece);
+        self.is_due()
+    }
+
+    fn is_due(&self) -> bool {
+        self.bytes_since_write >= BATCH_BYTES
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use safetensors::SafeTensors;
+    use windlass_common::layout::{Initial, Layout, Variable};
+
+    use super::*;
+
+    const FLOATS: usize = BATCH_BYTES / 4;
+
+    fn piece(number: usize) -> Piece {
+        Piece {
+            variable: VariableId(0),
+            start: (number * FLOATS) as u64,
+            values: vec![number as f32; FLOATS],
+        }
+    }
+
+    #[tokio::test]
+    async fn pieces_stay_in_memory_only_while_they_cannot_be_written() {
+        let shape = [3 * FLOATS as u64];
+        let layout = Layout::new(vec![Variable::new("w", &shape, Initial::Zeros)]).unwrap();
+        let parent = tempfile::tempdir().unwrap();
+        // The directory does not exist at first.
+        let run = parent.path().join("run");
+        let path = run.join(MODEL_FILE);
+        let writer = ModelWriter::new(&path, &[("w", &shape)], &Default::default()).unwrap();
+        let model =
+            Arc::new(FinalModel::with_writer(path.clone(), Placement::new(&layout, 1).unwrap(), writer));
+        model.add(piece(2)).await;
+        model.add(piece(0)).await;
+        assert!(model.finish(&BTreeMap::new()).is_err());
+
+        fs::create_dir(&run).unwrap();
+        model.add(piece(1)).await;
+        // On a slow disk, the write may still be running.
+        drop(model.writer.lock());
+        assert!(model.received.lock().pieces.is_empty() && !path.exists());
+        model.finish(&BTreeMap::new()).unwrap();
+        let file = fs::read(path).unwrap();
+        let expected = [0, 1, 2].map(|number| piece(number).values).concat();
+        assert!(
+            SafeTensors::deserialize(&file).unwrap().tensor("w").unwrap().data()
+                == cast_slice::<f32, u8>(&expected)
+        );
+    }
+}
