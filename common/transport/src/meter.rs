@@ -37,6 +37,8 @@ pub struct Meter {
 pub(crate) struct Counters {
     pub(crate) payload_sent: AtomicU64,
     pub(crate) payload_received: AtomicU64,
+    /// Bytes of payload that have arrived, counted while a frame is still being read.
+    pub(crate) payload_arrived: AtomicU64,
     pub(crate) frames_sent: AtomicU64,
     pub(crate) frames_received: AtomicU64,
 }

@@ -72,8 +72,8 @@ impl FrameReceiver {
         }
     }
 
-    /// Gives up a frame that has begun when nothing more of it has come for this long. A slow peer is waited
-    /// for, as long as it goes on.
+    /// Gives up a frame that has begun when nothing more of it, and no payload on another stream of the connection,
+    /// has come for this long. A slow peer is waited for, as long as it goes on.
     pub fn set_patience(&mut self, within: Duration) {
         self.patience = Some(within);
     }
@@ -263,7 +263,8 @@ impl FrameReceiver {
         halted: impl FnOnce(Duration) -> FrameError,
     ) -> Result<usize, FrameError> {
         if self.held.is_empty() {
-            self.held = patient(patience, self.stream.next(), halted).await?;
+            let progress = Some(&self.counters.payload_arrived);
+            self.held = patient(patience, progress, self.stream.next(), halted).await?;
         }
         Ok(self.held.len())
     }
@@ -278,6 +279,7 @@ impl FrameReceiver {
 
     /// Counts bytes of a payload that have been read.
     async fn came(&mut self, bytes: usize) {
+        self.counters.payload_arrived.fetch_add(bytes as u64, Ordering::Relaxed);
         if self.form != Form::Whole {
             self.run[0] -= bytes as u64;
         }

@@ -286,7 +286,7 @@ async fn write(
     while !chunks.is_empty() {
         let not_taken = |within| FrameError::NotTaken { within };
         let writing = turns.write(is_urgent, stream.write_chunks(chunks));
-        let written = patient(patience, writing, not_taken).await?;
+        let written = patient(patience, None, writing, not_taken).await?;
         chunks = &mut chunks[written.chunks..];
     }
     Ok(())

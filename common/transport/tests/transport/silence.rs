@@ -146,6 +146,38 @@ async fn a_peer_that_is_slow_and_goes_on_is_waited_for() {
     .await;
 }
 
+#[tokio::test]
+async fn a_frame_waits_as_long_as_payload_arrives_on_another_stream() {
+    bounded(async {
+        let pair = pair(small()).await;
+        let open = async || {
+            let (mut sender, back) = pair.opened.open_stream(Priority::Normal).await.unwrap();
+            sender.begin(b"head", []).await.unwrap();
+            let (forth, mut receiver) = pair.accepted.accept_stream().await.unwrap();
+            header(&mut receiver).await.unwrap().unwrap();
+            (sender, receiver, (back, forth))
+        };
+        let ((_stalled, mut waiting, _ends), (mut sender, mut receiver, _other_ends)) =
+            (open().await, open().await);
+        waiting.set_patience(PATIENCE * 2);
+        let (mut byte, mut other_byte) = ([0], [0]);
+        let mut waiting = std::pin::pin!(waiting.payload(&mut byte));
+        let other_stream = async {
+            for _ in 0..20 {
+                tokio::time::sleep(PATIENCE / 4).await;
+                sender.chunk(Bytes::from_static(b"x")).await.unwrap();
+                receiver.payload(&mut other_byte).await.unwrap();
+            }
+        };
+        tokio::select! {
+            early = &mut waiting => panic!("{early:?}"),
+            () = other_stream => {}
+        }
+        assert!(matches!(waiting.await, Err(FrameError::Halted { .. })));
+    })
+    .await;
+}
+
 /// Sends raw bytes on a stream that stays open, and hands over the reader of the other side.
 async fn raw(bytes: &[u8]) -> (FrameReceiver, impl Sized + use<>) {
     let run = Run::new();
