@@ -78,7 +78,7 @@ class Case:
 
 
 def _long_link(loss_percent: float) -> Case:
-    return Case(2, Network(2, 100, 80, loss_percent), [DDP, ONE_SERVER])
+    return Case(2, Network(2, 100, 80, loss_percent), [DDP, ONE_SERVER, System("gradients", "--servers 1")])
 
 
 def _shared_link(mbit: int) -> Case:

@@ -3,7 +3,11 @@
 //! A large variable is spread over all shards, so that each layer travels over all of them at once. A small
 //! one stays whole. Cuts fall on multiples of [`BLOCK`] values, and what cannot be spread evenly goes to the
 //! shard that has least so far. So the sizes of shards differ by at most one block (large variables) or one
-//! small variable. The result depends on nothing but the layout and the number of shards.
+//! small variable.
+//!
+//! If each server has several large shards, the model is first divided into that many consecutive *buckets*, and each
+//! bucket is spread over one shard of every server. A shard then has its whole push early in the exchange, and can
+//! reply while the other buckets are still being computed or sent.
 
 use std::ops::Range;
 
@@ -17,6 +21,8 @@ pub const BLOCK: u64 = 64;
 pub const WHOLE_MAX: u64 = 1024;
 /// Most shards of one run.
 pub const SHARDS_MAX: u32 = 4096;
+/// A model is divided into buckets only if each shard gets this many values, which are 1 MiB in f32.
+pub const BUCKET_SHARD_MIN: u64 = 1 << 18;
 
 /// A contiguous part of one variable, owned by one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,46 +57,62 @@ pub struct Placement {
     slices: Vec<Slice>,
     /// For each shard the range of its slices.
     ranges: Vec<Range<usize>>,
+    buckets: u32,
+}
+
+/// The part of a variable that lies in one bucket.
+#[derive(Clone, Copy)]
+struct Piece {
+    variable: VariableId,
+    start: u64,
+    len: u64,
 }
 
 impl Placement {
-    /// Places the model's variables over this many shards.
+    /// Places the model's variables over this many shards, in one bucket.
     ///
     /// # Errors
     /// If there are no shards, too many, or more than the model can fill.
     pub fn new(layout: &Layout, shards: u32) -> Result<Self, PlacementError> {
+        Self::on_servers(layout, shards, 1)
+    }
+
+    /// Places the model's variables over the shards of this many servers. Each server has consecutive shards.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub fn on_servers(layout: &Layout, servers: u32, shards_per_server: u32) -> Result<Self, PlacementError> {
+        let shards = servers.saturating_mul(shards_per_server);
         if shards == 0 || shards > SHARDS_MAX {
             return Err(PlacementError::Shards { found: shards });
         }
-        let mut load = vec![0_u64; shards as usize];
+        let buckets =
+            if layout.total() / u64::from(shards) >= BUCKET_SHARD_MIN { shards_per_server } else { 1 };
         let mut slices = Vec::new();
-        let variables = || (0_u32..).map(VariableId).zip(layout.variables());
-        for (id, variable) in variables().filter(|(_, v)| v.len() > WHOLE_MAX) {
-            spread(id, variable.len(), &mut load, &mut slices);
-        }
-        // The small variables fill what the cuts left uneven, largest first.
-        let mut small: Vec<_> = variables().filter(|(_, v)| v.len() <= WHOLE_MAX).collect();
-        small.sort_by_key(|(id, v)| (std::cmp::Reverse(v.len()), *id));
-        for (variable, spec) in small {
-            let shard = least_loaded(&load);
-            load[shard] += spec.len();
-            slices.push(Slice { shard: ShardId(shard as u32), variable, start: 0, len: spec.len() });
-        }
-        if let Some(empty) = load.iter().position(|&l| l == 0) {
-            return Err(PlacementError::Empty {
-                shards,
-                values: layout.total(),
-                empty: ShardId(empty as u32),
-            });
+        for (bucket, pieces) in (0..).zip(divide(layout, buckets)) {
+            let of_bucket = place(&pieces, shards / buckets).into_iter();
+            slices.extend(
+                of_bucket.map(|slice| Slice { shard: ShardId(slice.shard.0 * buckets + bucket), ..slice }),
+            );
         }
         slices.sort_by_key(|s| (s.shard, s.variable, s.start));
-        let ranges = (0..shards)
+        let ranges: Vec<_> = (0..shards)
             .map(|shard| {
                 let from = slices.partition_point(|s| s.shard.0 < shard);
                 from..slices.partition_point(|s| s.shard.0 <= shard)
             })
             .collect();
-        Ok(Self { slices, ranges })
+        match ranges.iter().position(Range::is_empty) {
+            Some(empty) => {
+                Err(PlacementError::Empty { shards, values: layout.total(), empty: ShardId(empty as u32) })
+            }
+            None => Ok(Self { slices, ranges, buckets }),
+        }
+    }
+
+    /// The number of buckets. Shard `n` holds a part of bucket `n % buckets`, and bucket 0 has the first variables.
+    pub fn buckets(&self) -> u32 {
+        self.buckets
     }
 
     /// All slices, ordered by shard, then variable, then start.
@@ -124,20 +146,54 @@ impl Placement {
     }
 }
 
+/// Divides the model into consecutive buckets of nearly equal size.
+fn divide(layout: &Layout, buckets: u32) -> Vec<Vec<Piece>> {
+    let size = layout.total().div_ceil(buckets.into());
+    let mut pieces = vec![Vec::new(); buckets as usize];
+    for (variable, range) in (0..).map(VariableId).zip(layout.ranges()) {
+        let (offset, values, mut start) = (range.start as u64, range.len() as u64, 0);
+        while start < values {
+            let bucket = (offset + start) / size;
+            let cut = ((bucket + 1) * size - offset).next_multiple_of(BLOCK);
+            let end = if values <= WHOLE_MAX { values } else { cut.min(values) };
+            pieces[bucket as usize].push(Piece { variable, start, len: end - start });
+            start = end;
+        }
+    }
+    pieces
+}
+
+/// Places one bucket over this many shards.
+fn place(pieces: &[Piece], shards: u32) -> Vec<Slice> {
+    let (mut load, mut slices) = (vec![0_u64; shards as usize], Vec::new());
+    let (large, mut small): (Vec<Piece>, Vec<Piece>) = pieces.iter().partition(|piece| piece.len > WHOLE_MAX);
+    for piece in large {
+        spread(piece, &mut load, &mut slices);
+    }
+    // The small pieces fill what the cuts left uneven, largest first.
+    small.sort_by_key(|piece| (std::cmp::Reverse(piece.len), piece.variable));
+    for Piece { variable, start, len } in small {
+        let shard = least_loaded(&load);
+        load[shard] += len;
+        slices.push(Slice { shard: ShardId(shard as u32), variable, start, len });
+    }
+    slices
+}
+
 /// Gives each shard the same number of whole blocks. Of the remaining blocks one each goes to the shards that
 /// have least.
-fn spread(variable: VariableId, values: u64, load: &mut [u64], slices: &mut Vec<Slice>) {
+fn spread(piece: Piece, load: &mut [u64], slices: &mut Vec<Slice>) {
     let shards = load.len() as u64;
-    let blocks = values.div_ceil(BLOCK);
+    let blocks = piece.len.div_ceil(BLOCK);
     let mut share = vec![blocks / shards; load.len()];
     let mut order: Vec<usize> = (0..load.len()).collect();
     order.sort_by_key(|&shard| (load[shard], shard));
     for &shard in order.iter().take((blocks % shards) as usize) {
         share[shard] += 1;
     }
-    let mut start = 0;
+    let (variable, mut start, end) = (piece.variable, piece.start, piece.start + piece.len);
     for (shard, &blocks) in share.iter().enumerate().filter(|&(_, &blocks)| blocks > 0) {
-        let len = (blocks * BLOCK).min(values - start);
+        let len = (blocks * BLOCK).min(end - start);
         slices.push(Slice { shard: ShardId(shard as u32), variable, start, len });
         load[shard] += len;
         start += len;
@@ -198,28 +254,58 @@ mod tests {
         assert_eq!(Placement::new(&layout(&[&[10]]), 0).unwrap_err(), PlacementError::Shards { found: 0 });
     }
 
+    /// Checks that the slices cover the model exactly once, and returns them in the order of the flat buffer.
+    fn in_model_order(placement: &Placement, layout: &Layout) -> Vec<Slice> {
+        let mut slices = placement.slices().to_vec();
+        slices.sort_by_key(|s| (s.variable, s.start));
+        let mut next = 0;
+        for s in &slices {
+            let variable = layout.range(s.variable);
+            assert_eq!(variable.start as u64 + s.start, next);
+            assert!(s.start % BLOCK == 0 && s.len > 0);
+            next += s.len;
+            assert!(next <= variable.end as u64);
+        }
+        assert_eq!(next, layout.total());
+        slices
+    }
+
+    fn vectors(lengths: &[u64]) -> Layout {
+        layout(&lengths.iter().map(std::slice::from_ref).collect::<Vec<_>>())
+    }
+
+    fn size_difference(placement: &Placement) -> u64 {
+        let sizes = || (0..placement.shards()).map(|s| placement.values_of(ShardId(s)));
+        sizes().max().unwrap() - sizes().min().unwrap()
+    }
+
+    #[test]
+    fn small_shards_form_one_bucket() {
+        let layout = vectors(&[6 * BUCKET_SHARD_MIN - 1]);
+        assert_eq!(Placement::on_servers(&layout, 2, 3), Placement::new(&layout, 6));
+    }
+
     proptest! {
         #[test]
-        fn every_value_has_one_owner(shapes in prop::collection::vec(1_u64..5000, 1..12), shards in 1_u32..9) {
-            let shapes: Vec<Vec<u64>> = shapes.into_iter().map(|n| vec![n]).collect();
-            let layout = layout(&shapes.iter().map(Vec::as_slice).collect::<Vec<_>>());
+        fn every_value_has_one_owner(lengths in prop::collection::vec(1_u64..5000, 1..12), shards in 1_u32..9) {
+            let layout = vectors(&lengths);
             let Ok(placement) = Placement::new(&layout, shards) else { return Ok(()) };
-            let mut slices = placement.slices().to_vec();
-            slices.sort_by_key(|s| (s.variable, s.start));
-            let mut next = (VariableId(0), 0);
-            for s in &slices {
-                if s.variable != next.0 {
-                    prop_assert_eq!(next.1, shapes[next.0.index()][0]);
-                    next = (VariableId(next.0.0 + 1), 0);
-                }
-                prop_assert_eq!((s.variable, s.start), next);
-                prop_assert!(s.start % BLOCK == 0 && s.len > 0);
-                next.1 += s.len;
-            }
-            prop_assert_eq!(next, (VariableId(shapes.len() as u32 - 1), shapes.last().unwrap()[0]));
-            let sizes: Vec<u64> = (0..shards).map(|s| placement.values_of(ShardId(s))).collect();
-            let spread = sizes.iter().max().unwrap() - sizes.iter().min().unwrap();
-            prop_assert!(spread <= WHOLE_MAX + BLOCK * shapes.len() as u64, "{:?}", sizes);
+            in_model_order(&placement, &layout);
+            prop_assert!(size_difference(&placement) <= WHOLE_MAX + BLOCK * lengths.len() as u64);
+        }
+
+        #[test]
+        fn buckets_are_consecutive_and_even(
+            mut lengths in prop::collection::vec(prop_oneof![1_u64..2000, 1_u64..2_000_000], 1..40),
+            servers in 1_u32..5,
+            buckets in 1_u32..9,
+        ) {
+            lengths.insert(lengths.len() / 2, u64::from(servers * buckets) * BUCKET_SHARD_MIN);
+            let layout = vectors(&lengths);
+            let placement = Placement::on_servers(&layout, servers, buckets).unwrap();
+            prop_assert_eq!((placement.shards(), placement.buckets()), (servers * buckets, buckets));
+            prop_assert!(in_model_order(&placement, &layout).is_sorted_by_key(|s| s.shard.0 % buckets));
+            prop_assert!(size_difference(&placement) <= 4 * WHOLE_MAX + BLOCK * lengths.len() as u64);
         }
     }
 }

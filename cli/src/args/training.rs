@@ -108,9 +108,13 @@ pub(crate) struct ClusterFlags {
     /// A model that is too small to split gets one server by default.
     #[arg(long, value_name = "N")]
     pub(crate) servers: Option<u32>,
-    /// Shards per server, each with its own thread
-    #[arg(long, value_name = "N", default_value_t = 1)]
-    pub(crate) shards_per_server: u32,
+    /// Shards per server, each with its own thread [default: 1 to 8]
+    ///
+    /// A worker pushes to the shards of a server one after another, and receives their replies meanwhile. By default,
+    /// a server has one shard for each MiB of its parameters, up to 8. A script that averages its gradients or opens a
+    /// process group gets one.
+    #[arg(long, value_name = "N")]
+    pub(crate) shards_per_server: Option<u32>,
     /// Standby copies of each shard on another server, for failover without losing steps: 0 or 1
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=1))]
     pub(crate) replicas: u32,

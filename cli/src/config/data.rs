@@ -15,6 +15,7 @@ use windlass_worker::models::by_name;
 use super::federated;
 use super::model_spec::ModelSpec;
 use super::run_config::{RunConfig, Workload};
+use super::settings::default_shards_per_server;
 use crate::args::ScaleFlag;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::dataset::{self, is_built_in};
@@ -60,6 +61,8 @@ impl RunConfig {
             None => Some(Arc::new(self.add_built_in_model(&mut plan)?)),
         };
         plan.cluster.servers = self.servers_for(&plan.model.variables);
+        plan.cluster.shards_per_server =
+            self.settings.cluster.shards_per_server.unwrap_or_else(|| default_shards_per_server(&plan));
         if let (Mode::Fedavg(fedavg), None) = (&plan.mode, federated::specified_rounds(self, script)) {
             let rounds = federated::rounds_for_epochs(&plan, fedavg);
             plan.mode = Mode::Fedavg(Fedavg { rounds, ..fedavg.clone() });

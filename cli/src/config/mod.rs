@@ -20,6 +20,7 @@ pub(crate) use memory::{Memory, MemoryFloor};
 pub(crate) use model_spec::ModelSpec;
 pub(crate) use plan::lower_lr_flag;
 pub(crate) use run_config::{RunConfig, Workload, script_name};
+pub(crate) use settings::default_shards_per_server;
 
 #[cfg(test)]
 mod tests;

@@ -157,7 +157,7 @@ impl RunConfig {
         Cluster {
             servers,
             dedicated: self.server_nodes() > 0,
-            shards_per_server: flags.shards_per_server,
+            shards_per_server: flags.shards_per_server.unwrap_or(1),
             replicas: flags.replicas,
             workers: flags.workers,
             membership: match flags.membership {

@@ -133,7 +133,7 @@ impl RunConfig {
         let servers = cluster.shard_servers().min(self.ranks.unwrap_or(u32::MAX));
         (cluster.servers, cluster.dedicated) =
             (self.specified_servers().unwrap_or(servers), self.server_nodes() > 0);
-        set(has("shards-per-server"), &mut cluster.shards_per_server, flags.shards_per_server);
+        cluster.shards_per_server = flags.shards_per_server.unwrap_or(cluster.shards_per_server);
         set(has("replicas"), &mut cluster.replicas, flags.replicas);
         set(has("join-timeout"), &mut cluster.join_deadline_s, flags.join_timeout);
         set(has("rejoin-timeout"), &mut cluster.rejoin_deadline_s, flags.rejoin_timeout);

@@ -3,8 +3,8 @@
 use windlass_common::exit::Exit;
 use windlass_common::layout::{Layout, Variable};
 use windlass_common::optimizer::Optimizer;
-use windlass_common::placement::Placement;
-use windlass_common::plan::{Decimal, POLYNOMIAL_EXPONENT, Schema, StalenessScaling};
+use windlass_common::placement::{BUCKET_SHARD_MIN, Placement, SHARDS_MAX};
+use windlass_common::plan::{Decimal, POLYNOMIAL_EXPONENT, Plan, Schema, StalenessScaling};
 
 use super::run_config::RunConfig;
 use crate::args::{DecimalFlag, LearningRate, MissingFlag, OrInf};
@@ -14,6 +14,9 @@ use crate::error::{Failure, OrExit, Outcome};
 pub(super) const BATCH_SIZE: u32 = 64;
 /// The default number of servers.
 const SERVERS: u32 = 2;
+/// The default number of buckets of a large model. Only the first bucket's push and the last one's reply have a link to
+/// themselves, so an exchange takes 9/8 of the time for one direction.
+const BUCKETS: u32 = 8;
 
 impl RunConfig {
     /// The batch size of a worker in modes that push gradients; `None` for `inf`.
@@ -79,10 +82,21 @@ impl RunConfig {
     pub(crate) fn servers_for(&self, variables: &[Variable]) -> u32 {
         let cluster = &self.settings.cluster;
         let default = SERVERS.min(self.ranks.unwrap_or(SERVERS));
-        let shards = default.saturating_mul(cluster.shards_per_server);
+        let shards = default.saturating_mul(cluster.shards_per_server.unwrap_or(1));
         let can_split =
             || Layout::new(variables.to_vec()).is_ok_and(|layout| Placement::new(&layout, shards).is_ok());
         self.specified_servers()
             .unwrap_or_else(|| if cluster.replicas > 0 || can_split() { default } else { 1 })
     }
+}
+
+/// The number of shards per server if `--shards-per-server` is not given.
+pub(crate) fn default_shards_per_server(plan: &Plan) -> u32 {
+    // Collectives use both directions of a link with one shard, and a process group has no model yet.
+    if plan.is_averaging() || plan.is_process_group() {
+        return 1;
+    }
+    let servers = plan.cluster.shard_servers().max(1);
+    let per_server = plan.layout().map_or(0, |layout| layout.total()) / u64::from(servers);
+    (per_server / BUCKET_SHARD_MIN).min(BUCKETS.min(SHARDS_MAX / servers).into()).max(1) as u32
 }

@@ -56,6 +56,20 @@ fn the_table_covers_exactly_the_flags_that_go_into_a_plan() {
 }
 
 #[test]
+fn a_server_has_a_shard_for_each_mebibyte_by_default_unless_the_script_averages() {
+    let shards = |flags: &str, share, elements| {
+        let spec = ModelSpec { share: Some(share), ..script(elements) };
+        config(&format!("{flags} -- script")).plan("run", Some(&spec)).unwrap().plan.cluster.shards_per_server
+    };
+    assert_eq!(shards("", Share::Gradients, (4 << 18) - 1), 1);
+    assert_eq!(shards("", Share::Gradients, 4 << 18), 2);
+    assert_eq!(shards("--servers 1 --mode diloco", Share::Updates, 4 << 18), 4);
+    assert_eq!(shards("--mode async", Share::Gradients, 1 << 30), 8);
+    assert_eq!(shards("--shards-per-server 1", Share::Gradients, 1 << 30), 1);
+    assert_eq!(shards("", Share::Average, 1 << 30), 1);
+}
+
+#[test]
 fn the_defaults_are_the_documented_ones() {
     let plan = draft("");
     assert_eq!(plan.mode, Mode::Sync { backup: 0 });

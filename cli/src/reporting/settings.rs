@@ -17,6 +17,7 @@ use windlass_worker::data::LABEL_COLUMN;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::config::budget::{batch_size, examples_in_epochs, planned_examples, pushes_per_update};
+use crate::config::default_shards_per_server;
 use crate::run_dir::is_script_plan;
 use crate::ui::format::{counted, grouped};
 use crate::ui::shell;
@@ -82,7 +83,7 @@ pub(crate) fn of_run(plan: &Plan, summary: &Summary) -> Vec<Setting> {
     list.training(plan, training, *codecs);
     list.of(SettingKind::Model).model(model, summary);
     list.of(SettingKind::Data).data(plan, data, clients);
-    list.of(SettingKind::Cluster).cluster(cluster, summary);
+    list.of(SettingKind::Cluster).cluster(plan, summary);
     list.emulation(heterogeneity);
     list.of(SettingKind::Training).operations(cluster, checkpoints, *log);
     list.settings
@@ -301,10 +302,18 @@ impl List {
         self.of(if is_even { SettingKind::Training } else { SettingKind::Data }).add("clients", count);
     }
 
-    fn cluster(&mut self, cluster: &Cluster, summary: &Summary) {
+    fn cluster(&mut self, plan: &Plan, summary: &Summary) {
+        let cluster = &plan.cluster;
         self.add("workers", cluster.workers);
         self.add(if cluster.dedicated { "server-nodes" } else { "servers" }, cluster.shard_servers());
-        self.add_unless("shards-per-server", cluster.shards_per_server, 1);
+        self.add_unless("shards-per-server", cluster.shards_per_server, default_shards_per_server(plan));
+        // The default depends on the strategy, which makes it a property of the mode.
+        self.of(SettingKind::Derived).add_unless(
+            "buckets",
+            plan.placement().map_or(1, |placement| placement.buckets()),
+            1,
+        );
+        self.of(SettingKind::Cluster);
         self.add_unless("replicas", cluster.replicas, 0);
         let machine = summary.launcher.machine.as_ref();
         self.add_some("machine", machine.map(|it| format!("{}, {}", it.cpu, counted(it.cores, "core"))));

@@ -464,7 +464,11 @@ impl Plan {
     /// # Errors
     /// If the model cannot be placed. That of a checked plan can.
     pub fn placement(&self) -> Result<Placement, PlanError> {
-        Ok(Placement::new(&self.layout()?, self.cluster.shards())?)
+        Ok(Placement::on_servers(
+            &self.layout()?,
+            self.cluster.shard_servers(),
+            self.cluster.shards_per_server,
+        )?)
     }
 
     /// What ends the training.

@@ -9,8 +9,8 @@ pub enum Priority {
     /// The usual one.
     #[default]
     Normal,
-    /// What may wait for everything else.
-    Low,
+    /// What may wait for everything else. Of two such streams, the one with the lower number goes first.
+    Low(u8),
 }
 
 impl Priority {
@@ -18,7 +18,7 @@ impl Priority {
         match self {
             Self::High => 1,
             Self::Normal => 0,
-            Self::Low => -1,
+            Self::Low(rank) => -1 - i32::from(rank),
         }
     }
 }

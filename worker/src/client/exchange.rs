@@ -18,6 +18,7 @@ use super::Client;
 use super::control_stream::{COORDINATOR, ControlStream, joining};
 use super::destination::{Destination, ShardDestination};
 use super::error::ClientError;
+use super::push_order::PushTurn;
 use super::request::Next;
 use super::route::Route;
 use super::run_watch::Departure;
@@ -145,14 +146,20 @@ impl Client {
         let (gifts, given): (Vec<_>, Vec<_>) = self.links.iter().map(|_| unbounded_channel()).unzip();
         // When nobody reads any more, nothing more is given.
         let gifts = Arc::new(gifts);
+        let sends = sends.into_iter().zip(PushTurn::of_shards(self.links.len(), self.placement.buckets()));
         let requests = self.links.iter_mut().zip(sends).zip(landings).zip(slices).zip(given).enumerate();
         let requests: Vec<_> = requests
-            .map(|(shard, ((((link, (push, pull)), mut landing), slices), mut given))| {
+            .map(|(shard, ((((link, ((push, pull), mut turn)), mut landing), slices), mut given))| {
                 let parts = self.cuts.of(shard);
                 let all = parts.iter().map(|slice| slice.flat.len()).sum();
                 let (core, encoder, gifts) = (&core, &encoder, Arc::clone(&gifts));
                 let pull = pull.map(|pull| (pull, matches!(landing, ShardDestination::Places(_))));
                 async move {
+                    if push.is_some()
+                        && let Some(priority) = turn.wait().await
+                    {
+                        link.set_priority(priority);
+                    }
                     match (push, slices) {
                         (None, _) if pull.is_none() => {}
                         (Some(push), Some(mut slices)) => {
@@ -163,6 +170,7 @@ impl Client {
                             link.request(envelope, parts, push.zip(payload), pull).await?;
                         }
                     }
+                    drop(turn);
                     let is_asked = push.is_some() || pull.is_some();
                     let (outbound, inbound) = link.ways();
                     let giving = async {

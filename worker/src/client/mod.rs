@@ -16,6 +16,7 @@ mod io_driver;
 mod moments;
 mod overlapped;
 mod pieces;
+mod push_order;
 mod push_payload;
 mod rank;
 mod request;

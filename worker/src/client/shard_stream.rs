@@ -72,6 +72,11 @@ impl ShardStream {
         (&mut self.outbound, &mut self.inbound)
     }
 
+    /// Sets the priority of the requests that follow.
+    pub(crate) fn set_priority(&self, priority: Priority) {
+        self.outbound.sender.set_priority(priority);
+    }
+
     /// Sends a push with its payload, a pull or both. With the pull comes whether its values go where those
     /// at hand are.
     pub(crate) async fn request(
@@ -206,6 +211,8 @@ impl ShardRequests {
         gift: ResidualsToSend,
     ) -> Result<(), ClientError> {
         let ResidualsToSend { checkpoint, residuals, has_gone_on } = gift;
+        // A shard gives up a checkpoint if its residual stops arriving, so it must not wait for those of other shards.
+        self.sender.set_priority(Priority::Normal);
         for (client, values) in residuals {
             let payload_bytes = 4 * values.len() as u64;
             let body = Body::Residual { checkpoint, client, payload_bytes };

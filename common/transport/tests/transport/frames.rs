@@ -358,7 +358,7 @@ async fn a_piece_given_up_midway_spoils_its_stream() {
 async fn a_stream_given_up_by_one_side_is_told_to_the_other() {
     bounded(async {
         let pair = pair(Limits::default()).await;
-        let (mut sender, receiver) = pair.opened.open_stream(Priority::Low).await.unwrap();
+        let (mut sender, receiver) = pair.opened.open_stream(Priority::Low(0)).await.unwrap();
         sender.send(b"hello", []).await.unwrap();
         let (mut forth, mut back) = pair.accepted.accept_stream().await.unwrap();
         assert_eq!(header(&mut back).await.unwrap().unwrap(), b"hello");
