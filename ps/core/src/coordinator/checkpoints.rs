@@ -14,7 +14,8 @@ use super::{Coordinator, Effect, Restore};
 use crate::rules::{self, Apply};
 use crate::{SessionId, Time};
 
-/// A checkpoint that not every shard has taken within this many seconds is postponed.
+/// A checkpoint that not every shard has taken within this many seconds is postponed, unless a push that it needs is
+/// still being transferred.
 pub const TAKEN_WITHIN_S: u64 = 5;
 /// A checkpoint that has failed is tried again after this many seconds, unless one is asked for earlier.
 pub const AGAIN_AFTER_S: u64 = 10;
@@ -155,19 +156,24 @@ impl Checkpoints {
 }
 
 impl Running {
+    /// The workers with a push that belongs to the checkpoint, and that this shard did not have when it paused.
+    fn awaited_by(&self, shard: ShardId) -> impl Iterator<Item = WorkerId> {
+        let has = self.paused.get(&shard);
+        let is_behind = move |(w, s): &(&WorkerId, &Sequence)| {
+            has.and_then(|has| has.get(*w)).is_none_or(|settled| settled < *s)
+        };
+        self.before.iter().flatten().filter(is_behind).map(|(&worker, _)| worker)
+    }
+
     /// Says what the shards that have not taken the checkpoint wait for.
     fn missing(&self, shards: u32) -> String {
         let behind = (0..shards).map(ShardId).filter(|s| !self.taken.contains(s));
-        let Some(before) = &self.before else {
+        if self.before.is_none() {
             let silent = behind.filter(|s| !self.paused.contains_key(s)).map(|s| s.to_string());
             return format!("{} did not report its progress", silent.collect::<Vec<_>>().join(", "));
-        };
+        }
         let lacks = |shard: ShardId| {
-            let has = self.paused.get(&shard);
-            let is_behind = |(w, s): &(&WorkerId, &Sequence)| {
-                has.and_then(|has| has.get(*w)).is_none_or(|settled| settled < *s)
-            };
-            let workers: Vec<String> = before.iter().filter(is_behind).map(|(w, _)| w.to_string()).collect();
+            let workers: Vec<String> = self.awaited_by(shard).map(|worker| worker.to_string()).collect();
             match workers.is_empty() {
                 true => format!("{shard} did not respond"),
                 false => format!("{shard} is missing a push from {}", workers.join(", ")),
@@ -306,7 +312,8 @@ impl Coordinator {
         let shards = self.plan.cluster.shards();
         if let Some(running) = &self.checkpoints.running {
             let is_taken = running.taken.len() == shards as usize;
-            if !is_taken && now >= running.began.plus_seconds(TAKEN_WITHIN_S) {
+            let is_over = |since: Time| now >= since.plus_seconds(TAKEN_WITHIN_S);
+            if !is_taken && is_over(running.began) && is_over(self.last_progress(running)) {
                 let (number, missing) = (running.number, running.missing(shards));
                 let why = format!("checkpoint {number} is postponed: {missing} for {TAKEN_WITHIN_S} s");
                 self.to_all_shards(&Order::GoOn { checkpoint: number }, out);
@@ -318,6 +325,16 @@ impl Coordinator {
             self.begin_checkpoint(now, out);
         }
         self.give_up_ending(now, out);
+    }
+
+    /// When the checkpoint began, or a worker whose push it needs was last seen in a transfer.
+    fn last_progress(&self, running: &Running) -> Time {
+        let behind = running.paused.keys().filter(|shard| !running.taken.contains(shard));
+        let awaited = behind.flat_map(|&shard| running.awaited_by(shard));
+        awaited
+            .filter_map(|id| self.workers.get(&id))
+            .map(|worker| worker.transferred)
+            .fold(running.began, Time::max)
     }
 
     /// Whether some shard has yet to take its part of a checkpoint. Then an order could fall into the checkpoint on
