@@ -61,7 +61,10 @@ impl Memory {
         Ok(Self {
             server: (PROGRAM + CONNECTION * workers).saturating_add(server),
             worker: (PROGRAM + CONNECTION * u64::from(cluster.servers) + train).saturating_add(worker),
-            launcher: PROGRAM + train + test + 3 * model,
+            launcher: PROGRAM
+                + train
+                + test
+                + if script.is_none_or(|script| script.evaluates) { 3 * model } else { 0 },
             knows_data: train > 0,
         })
     }
