@@ -11,7 +11,9 @@ mod server;
 mod shard;
 
 pub use checkpoint::beginning::{Progress, begin_with};
-pub use checkpoint::place::{check_checkpoint_location, checkpoint_location, claim_checkpoint_location};
+pub use checkpoint::place::{
+    CHECKPOINT_LOCATION_FILE, check_checkpoint_location, checkpoint_location, claim_checkpoint_location,
+};
 pub use connections::flow_control::limits;
 pub use coordinator::event_log::shorten::is_about_push;
 pub use coordinator::profiles::LastStatus;

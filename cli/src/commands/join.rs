@@ -14,6 +14,7 @@ use crate::evaluation::dataset::is_built_in;
 use crate::launcher::rendezvous::{Node, Rank, Rendezvous, shared};
 use crate::launcher::signals::Interrupts;
 use crate::launcher::{self, LaunchOptions, Start, identities};
+use crate::run_dir::aborted_start;
 use crate::run_dir::{MODEL_FILE, PLAN_FILE, read_plan};
 use crate::ui::{print, shell};
 
@@ -45,7 +46,7 @@ pub(super) async fn run(flags: &JoinFlags, given: Given, started: SystemTime) ->
     }
 
     shared::clear(run);
-    let start = match run.join(PLAN_FILE).exists() {
+    let start = match run.join(PLAN_FILE).exists() && !aborted_start::exists(run) {
         true => Start::Resume(run.to_owned()),
         false => Start::New { name: None, directory: Some(run.to_owned()) },
     };

@@ -16,7 +16,8 @@ use super::signals::Interrupts;
 use crate::config::{ModelSpec, Planned, RunConfig};
 use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::run_dir::{
-    self, CHECKPOINTS, DECISIONS_FILE, MODEL_FILE, PLAN_FILE, RunLocation, discovery, script_result, summary,
+    self, CHECKPOINTS, DECISIONS_FILE, MODEL_FILE, PLAN_FILE, RunLocation, aborted_start, discovery,
+    script_result, summary,
 };
 
 /// A run that is ready for its servers. The workers of a script are already running.
@@ -118,11 +119,14 @@ async fn start_new(
     let initial_model = initial_model.filter(|_| plan.training.share.is_none());
     let initial = initial_model.map(|file| initial_state::load(&file, plan)).transpose()?.or(declared);
     let initial = initial.filter(|_| !plan.is_process_group());
-    run_dir::write_whole(&directory, PLAN_FILE, &plan.to_text())?;
-    let checkpoints = claim_checkpoints(&options, &directory, &plan.name)?;
-    if let Some(initial) = initial {
-        initial_state::start_with(&initial, &directory, checkpoints.as_deref(), plan)?;
-    }
+    let checkpoints = aborted_start::guard(&directory, || {
+        run_dir::write_whole(&directory, PLAN_FILE, &plan.to_text())?;
+        let checkpoints = claim_checkpoints(&options, &directory, &plan.name)?;
+        if let Some(initial) = initial {
+            initial_state::start_with(&initial, &directory, checkpoints.as_deref(), plan)?;
+        }
+        Ok(checkpoints)
+    })?;
     let config = config.clone();
     Ok(PreparedRun {
         planned,
@@ -245,6 +249,10 @@ async fn check_resumable(directory: &Path) -> Outcome<()> {
         |why: &str| Failure::new(Exit::Input, format!("cannot resume {}: {why}", directory.display()));
     if !directory.join(PLAN_FILE).is_file() {
         return Err(cannot("it has no plan.toml").with_hint("pass a run directory, such as runs/2nn-sync-1"));
+    }
+    if aborted_start::exists(directory) {
+        return Err(cannot("it ended before its initial parameters were saved")
+            .with_hint("run the command that started it again"));
     }
     let has_checkpoints =
         directory.join(CHECKPOINTS).exists() || windlass_ps::checkpoint_location(directory).is_some();

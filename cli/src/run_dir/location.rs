@@ -61,6 +61,7 @@ impl RunLocation {
     pub(crate) fn claim(&self) -> Outcome<(String, PathBuf)> {
         match self {
             Self::Named { name, directory } => {
+                super::aborted_start::discard(directory)?;
                 let files = [PLAN_FILE, EVENTS_FILE, DECISIONS_FILE, MODEL_FILE, SUMMARY_FILE];
                 if let Some(found) = files.iter().find(|file| directory.join(file).exists()) {
                     return Err(Failure::usage(format!(

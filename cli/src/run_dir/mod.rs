@@ -1,5 +1,6 @@
 //! Names, creates and finds the files of a run directory.
 
+pub(crate) mod aborted_start;
 pub(crate) mod clients_file;
 pub(crate) mod discovery;
 mod location;

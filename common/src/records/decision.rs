@@ -19,6 +19,9 @@ pub enum Decision {
         /// The run resumes from the servers' copies of the shards, if these are complete.
         #[serde(default)]
         copies: bool,
+        /// The run starts from parameters that were given to it, which only its checkpoints hold.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        given: bool,
     },
     /// The replica placement changes.
     Placed { at_us: u64, placed: Placed },

@@ -52,7 +52,7 @@ pub fn begin_with(
     let now = clock::now();
     let run = decided.run.unwrap_or(RunId(now.0.rotate_left(20) ^ u64::from(std::process::id())));
     if decided.run.is_none() {
-        decisions.lineage(now, run, decided.lineage, None, false)?;
+        decisions.begin_with_given(now, run)?;
     }
     let Progress { examples, steps, abandoned, rounds } = progress;
     let open = match rules(plan).0 {

@@ -12,11 +12,11 @@ use crate::coordinator::has_begun;
 use crate::run::directory::CHECKPOINTS;
 
 /// The file in a run directory that says where the checkpoints are, if not there.
-const LOCATION_FILE: &str = "checkpoints.location";
+pub const CHECKPOINT_LOCATION_FILE: &str = "checkpoints.location";
 
 /// Where a run's checkpoints are, if not in its directory.
 pub fn checkpoint_location(run_directory: &Path) -> Option<String> {
-    let text = fs::read_to_string(run_directory.join(LOCATION_FILE)).ok()?;
+    let text = fs::read_to_string(run_directory.join(CHECKPOINT_LOCATION_FILE)).ok()?;
     Some(text.trim().to_owned()).filter(|text| !text.is_empty())
 }
 
@@ -37,8 +37,8 @@ pub fn claim_checkpoint_location(run_directory: &Path, name: &str, given: &str) 
         _ => own_folder(&place, name).with_context(cannot)?,
     };
     open(&location)?.try_out().with_context(cannot)?;
-    write_file(&run_directory.join(LOCATION_FILE), &[location.as_bytes(), b"\n"])
-        .with_context(|| format!("could not write {LOCATION_FILE}"))?;
+    write_file(&run_directory.join(CHECKPOINT_LOCATION_FILE), &[location.as_bytes(), b"\n"])
+        .with_context(|| format!("could not write {CHECKPOINT_LOCATION_FILE}"))?;
     Ok(location)
 }
 

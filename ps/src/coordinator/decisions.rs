@@ -31,6 +31,8 @@ pub(crate) struct Decided {
     pub(crate) lives: RunState,
     /// The last replica placement, unless the run has begun from a checkpoint since.
     pub(crate) placed: Option<Placed>,
+    /// Whether the initial parameters were given, and do not follow from the plan.
+    pub(crate) is_given: bool,
 }
 
 /// The log of decisions of a run.
@@ -80,7 +82,27 @@ impl Decisions {
         checkpoint: Option<u64>,
         copies: bool,
     ) -> io::Result<()> {
-        self.write(&Decision::Lineage { at_us: now.0, run: run.to_string(), lineage, checkpoint, copies })
+        self.write(&Decision::Lineage {
+            at_us: now.0,
+            run: run.to_string(),
+            lineage,
+            checkpoint,
+            copies,
+            given: false,
+        })
+    }
+
+    /// Begins a run whose initial parameters are given to it as a checkpoint.
+    pub(crate) fn begin_with_given(&mut self, now: Time, run: RunId) -> io::Result<()> {
+        let (run, lineage) = (run.to_string(), Lineage(0));
+        self.write(&Decision::Lineage {
+            at_us: now.0,
+            run,
+            lineage,
+            checkpoint: None,
+            copies: false,
+            given: true,
+        })
     }
 
     pub(crate) fn placed(&mut self, now: Time, placed: &Placed) -> io::Result<()> {
@@ -133,7 +155,8 @@ impl Decided {
     fn take(&mut self, line: Decision) {
         match line {
             Decision::Placed { placed, .. } => self.placed = Some(placed),
-            Decision::Lineage { run, lineage, copies, .. } => {
+            Decision::Lineage { run, lineage, copies, given, .. } => {
+                self.is_given |= given;
                 if !copies {
                     self.placed = None;
                 }

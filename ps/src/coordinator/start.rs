@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use windlass_checkpoint::Store;
 use windlass_common::ids::{Lineage, RunId};
 use windlass_common::plan::Plan;
@@ -46,7 +46,7 @@ impl LineageStart {
         resume: Option<ResumeFrom>,
     ) -> anyhow::Result<Self> {
         let (decisions, decided) = Decisions::open(directory)?;
-        let Decided { run, lineage, lives, placed } = decided;
+        let Decided { run, lineage, lives, placed, is_given } = decided;
         let Some(resume) = resume else {
             let run = RunId(clock::now().0.rotate_left(20) ^ u64::from(std::process::id()));
             return Ok(Self {
@@ -72,6 +72,14 @@ impl LineageStart {
             }
             _ => {
                 let found = reader::find(store, plan, &lives)?;
+                let Restore { checkpoint, damaged, .. } = &found.restore;
+                ensure!(
+                    checkpoint.is_some() || !is_given,
+                    "{} has no valid checkpoint, and the initial parameters from the script or `--init-from` are \
+                     stored nowhere else{}{damaged}; hint: restore the checkpoints, or start a new run",
+                    store.place(),
+                    if damaged.is_empty() { "" } else { ": " },
+                );
                 (found.restore, Counted::until_checkpoint(plan, found.tally))
             }
         };
