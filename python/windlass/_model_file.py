@@ -3,7 +3,9 @@
 The `safetensors` package is not used, because its NumPy interface supports neither bfloat16 nor complex128.
 """
 
+import errno
 import json
+import time
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from . import _tree
-from ._errors import refused
+from ._errors import refused, warn
 from ._files import write_atomically
 from ._replica import Named, Replica
 
@@ -25,7 +27,7 @@ _NAMES = {dtype: name for name, dtype in _DTYPES.items()}
 
 
 def write(path: Path, arrays: Named) -> None:
-    """Saves the arrays. The format has no complex128, which is saved as complex64."""
+    """Saves the arrays, and waits for space if the disk is full. complex128 is saved as complex64."""
     arrays = {name: a.astype(np.complex64) if a.dtype == np.complex128 else a for name, a in arrays.items()}
     # Wider types come first, so that every tensor is aligned.
     arrays = dict(sorted(arrays.items(), key=lambda item: -item[1].itemsize))
@@ -35,7 +37,18 @@ def write(path: Path, arrays: Named) -> None:
         header[name] = {"dtype": _NAMES[array.dtype], "shape": array.shape, "data_offsets": offsets}
     text = json.dumps(header).encode()
     text += b" " * (-len(text) % 8)
-    write_atomically(path, len(text).to_bytes(8, "little"), text, *map(_tree.bytes_of, arrays.values()))
+    parts = [len(text).to_bytes(8, "little"), text, *map(_tree.bytes_of, arrays.values())]
+    while True:
+        try:
+            return write_atomically(path, *parts)
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            warn(
+                f"the trained model cannot be saved yet: {error.strerror}",
+                hint=f"free some space in {path.parent}",
+            )
+        time.sleep(1)
 
 
 def load_into(replica: Replica, path: Path, required: list[str]) -> None:
