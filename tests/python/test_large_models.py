@@ -130,7 +130,7 @@ def test_memory_is_a_few_copies_of_the_model(workspace, share, of_worker, of_ser
 @on_linux
 @pytest.mark.parametrize(("servers", "of_server"), [(1, 1.5), (8, 0.9)])
 def test_initial_and_final_parameters_are_streamed(workspace, servers, of_server):
-    # One server must load a checkpoint without a second copy. One of eight must not collect the others' results.
+    # A server must load a checkpoint without a second copy, and must not collect the others' results.
     script = """
     import numpy as np, windlass
     run = windlass.join({"w": np.arange(50_000_000, dtype=np.float32)})

@@ -21,6 +21,9 @@ pub struct Kept {
 }
 
 impl Kept {
+    /// Every value.
+    pub const ALL: Self = Self { least: 0, ties_end: u64::MAX };
+
     /// Calls `each` with the index within the slice of every value that is kept, in order. The slice begins
     /// at value `start` of its variable.
     pub(super) fn each(self, values: &[f32], start: u64, mut each: impl FnMut(usize)) {
@@ -36,7 +39,7 @@ impl Kept {
 pub fn select(variable: &[f32], share: Share, scratch: &mut Scratch) -> Kept {
     let keep = share.of(variable.len() as u64) as usize;
     if keep == variable.len() {
-        return Kept { least: 0, ties_end: u64::MAX };
+        return Kept::ALL;
     }
     let magnitudes = &mut scratch.magnitudes;
     // This is reserved at once, so that a variable of this size allocates no more, however many candidates it

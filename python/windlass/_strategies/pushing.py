@@ -12,7 +12,7 @@ from .._connection import Connection
 from .._errors import note, refused, warn
 from .._layout import Flat
 from .._progress import Place, Position, Target
-from .._replica import Kind, Replica
+from .._replica import Kind, Named, Replica
 from .base import Strategy, is_finite
 from .board import Board
 from .local_state import LocalState
@@ -136,6 +136,7 @@ class Pushing(Strategy):
                 self.replica.load_shared_state(snapshot["shared"], missed)
             if snapshot.get("rank") == self.launcher.rank:
                 self.replica.load_own_state(snapshot["own"])
+                self._load_exact_tensors(snapshot.get("exact", {}))
                 _random.restore(snapshot["random"])
             self._catch_up()
 
@@ -274,6 +275,14 @@ class Pushing(Strategy):
         if is_new_epoch or now.steps != before.steps and self._local.is_snapshot_due:
             self._save_snapshot(now)
 
+    def _exact_tensors(self) -> Named:
+        """Returns the tensors that pushes do not carry, such as BatchNorm's count of batches."""
+        return self.replica.read([name for name, kind in self.replica.kinds().items() if kind is Kind.EXACT])
+
+    def _load_exact_tensors(self, saved: Named) -> None:
+        shapes = {name: array.shape for name, array in self._exact_tensors().items()}
+        self.replica.write({name: array for name, array in saved.items() if shapes.get(name) == array.shape})
+
     def _counts_steps(self) -> bool:
         return self.progress.loop is not None and self.progress.loop.counts_steps
 
@@ -288,6 +297,7 @@ class Pushing(Strategy):
             "random": _random.capture(),
             "shared": None if position.place == Place.FINISH else self.replica.shared_state(),
             "own": self.replica.own_state(),
+            "exact": self._exact_tensors(),
         }
         try:
             self._local.save_snapshot(state)
@@ -314,6 +324,16 @@ class Pushing(Strategy):
     def _push_remainder(self) -> None:
         """Pushes the steps that the servers do not have yet."""
 
+    def _check_variances(self) -> None:
+        variances = self.replica.read(
+            [name for name in self.variables.statistics if name.endswith(_VARIANCES)]
+        )
+        if name := next((name for name, array in variances.items() if (array < 0).any()), None):
+            warn(
+                f"{name} is negative in the final model, so evaluating that gives NaN",
+                hint="running statistics overshoot if workers see them late; use less compression",
+            )
+
     def _finish(self) -> None:
         training, key = self.progress.training, f"result of training {self.progress.training}"
         edits = None if self.has_loaded_weights or self.is_over else self._final_edits()
@@ -334,6 +354,7 @@ class Pushing(Strategy):
             self._board.wait_while(key, b"loading")
         self._load_exact(with_values=True, with_state=False)
         self.check_finite()
+        self._check_variances()
         _random.reseed(self.launcher.seed, training)
         self._record_result()
         self._save_snapshot(self.progress.position(Place.FINISH))

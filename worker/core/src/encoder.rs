@@ -34,12 +34,12 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use windlass_common::codec::factors::Product;
-use windlass_common::codec::{Chosen, Codec, Scratch};
+use windlass_common::codec::{Chosen, Codec, Kept, Scratch};
 use windlass_common::ids::{ClientId, Step};
 use windlass_common::kernels::floats::{Floats, add};
 use windlass_common::layout::Layout;
 use windlass_common::placement::Placement;
-use windlass_common::plan::Plan;
+use windlass_common::plan::{Plan, UpdateRule};
 use windlass_common::recycler::Recycler;
 use windlass_common::rng::Purpose;
 use windlass_common::slice_map::{SliceMap, SliceRange};
@@ -60,6 +60,9 @@ pub struct Encoder {
     seed: u64,
     /// Where each variable lies in the flat buffer.
     variables: Vec<Range<usize>>,
+    /// Which variables are running statistics; empty if none is. Each push corrects those toward the latest batches, so
+    /// corrections that are delayed in a residual would add up and overshoot.
+    is_statistic: Vec<bool>,
     places: SliceMap,
     /// Where the bytes of each slice lie in the payload of its shard, if the codec gives slices a fixed length.
     bytes: Vec<Vec<Range<usize>>>,
@@ -116,6 +119,7 @@ impl Encoder {
             codec,
             seed,
             variables,
+            is_statistic: Vec::new(),
             places,
             bytes,
             chosen: Vec::new(),
@@ -146,7 +150,8 @@ impl Encoder {
 
     /// The encoder for what workers push in a run.
     pub fn of(plan: &Plan, layout: &Layout, placement: &Placement) -> Self {
-        let encoder = Self::new(plan.codecs.push, plan.seed, layout, placement);
+        let is_statistic = plan.model.updates.iter().map(|rule| *rule == UpdateRule::Change).collect();
+        let encoder = Self { is_statistic, ..Self::new(plan.codecs.push, plan.seed, layout, placement) };
         if AckPolicy::of(plan) == AckPolicy::HeldInRound { encoder.in_rounds() } else { encoder }
     }
 
@@ -319,7 +324,12 @@ impl Encoder {
         for (variable, range) in (0_u32..).zip(&self.variables) {
             let purpose = Purpose::PushRounding { source: client.0, variable, step: step.0 };
             let values = gradient.map_or(&[][..], |gradient| &gradient[range.clone()]);
-            self.chosen.push(self.codec.prepare(values, self.seed, purpose, &mut self.scratch));
+            self.chosen.push(match self.codec {
+                Codec::TopK { share } if self.is_statistic.get(variable as usize) == Some(&true) => {
+                    Chosen::TopK { kept: Kept::ALL, share }
+                }
+                codec => codec.prepare(values, self.seed, purpose, &mut self.scratch),
+            });
         }
     }
 
