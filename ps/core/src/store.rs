@@ -53,8 +53,8 @@ use stored::{Change, StoredSlice};
 /// given back.
 const SPARES_MAX: usize = 8;
 
-/// A shard with more parameters than this sets no memory aside for checkpoints, and keeps only one spare buffer per
-/// slice. Otherwise an Adam run would hold four more copies of a large model at all times.
+/// If a server's buckets have more parameters than this, their shards set no memory aside for checkpoints, and keep only
+/// one spare buffer per slice. Otherwise an Adam run would hold four more copies of a large model at all times.
 const SMALL_MAX: usize = 1 << 22;
 
 /// The values of one slice, which do not change while anything holds them.
@@ -234,7 +234,7 @@ impl Store {
             stored
         };
         let slices: Vec<StoredSlice> = parts.iter().zip(slices).map(stored).collect();
-        let (room, spares_max) = match offset <= SMALL_MAX {
+        let (room, spares_max) = match offset * placement.buckets() as usize <= SMALL_MAX {
             true => (room_for_checkpoints(&optimizer), SPARES_MAX + optimizer.state_vectors()),
             false => (0, 1),
         };

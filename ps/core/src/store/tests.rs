@@ -480,6 +480,17 @@ fn a_push_is_compensated_by_the_values_of_its_version_however_it_is_written() {
     }
 }
 
+#[test]
+fn small_buckets_of_a_large_model_set_no_memory_aside() {
+    let room = |elements: usize| {
+        let layout = Layout::new(vec![Variable::new("w", &[elements as u64], Initial::Zeros)]).unwrap();
+        let placement = Placement::on_servers(&layout, 1, 8).unwrap();
+        Store::new(&layout, &placement, ShardId(0), Optimizer::default(), 1, Every::Seconds(60)).room
+    };
+    assert!(room(SMALL_MAX) > 0);
+    assert_eq!(room(2 * SMALL_MAX), 0);
+}
+
 fn shape(lengths: &[u64]) -> Shape {
     let variables = lengths.iter().enumerate();
     let variables = variables.map(|(i, &len)| Variable::new(format!("v{i}"), &[len], Initial::Zeros));
