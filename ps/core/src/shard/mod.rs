@@ -184,10 +184,13 @@ impl<B: PushedGradient> Shard<B> {
     pub fn new(plan: &Plan, run: RunId, lineage: Lineage, id: ShardId) -> Result<Self, PlanError> {
         let (layout, placement) = (plan.layout()?, plan.placement()?);
         let store = Store::new(&layout, &placement, id, plan.optimizer, plan.seed, plan.checkpoints.every);
-        Self::with_store(plan, (run, lineage, id), store, None)
+        let mut shard = Self::with_store(plan, (run, lineage, id), store, None)?;
+        shard.keep_snapshot_if_due(&mut Vec::new());
+        Ok(shard)
     }
 
-    /// Makes a shard that has these slices instead of its initial values.
+    /// Makes a shard that has these slices instead of its initial values. It takes no snapshot, because the store
+    /// would cache it with counts that the caller has yet to restore.
     fn with_slices(
         plan: &Plan,
         (run, lineage, id): (RunId, Lineage, ShardId),
@@ -249,7 +252,6 @@ impl<B: PushedGradient> Shard<B> {
         shard.store.expect_kept(rules::versions_kept(plan));
         shard.store.update_by(&placement, &plan.model.updates);
         shard.send_in(plan.codecs.pull, references);
-        shard.keep_snapshot_if_due(&mut Vec::new());
         shard.averaging = Averaging::new(plan, || shard.image());
         Ok(shard)
     }
