@@ -69,7 +69,7 @@ fn a_finished_run_goes_on_for_longer_and_others_begin_from_it() {
     let (before, begun) = (number(&second, "test_accuracy"), evaluations(&path.join("next"))[0]);
     assert!(begun.0 == 0 && (begun.1 - before).abs() < 0.021, "{begun:?} after {before}");
     windlass(path, "train --init-from data.csv --data data.csv")
-        .failed(3, &["data.csv is not a valid model file"]);
+        .failed(3, &["data.csv: not a valid safetensors file"]);
 }
 
 #[test]
