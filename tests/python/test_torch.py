@@ -123,6 +123,19 @@ def test_accumulation_schedulers_scalers_and_masks_survive_a_restart(workspace, 
     assert set(workspace.model()) == {"weight", "bias", "mask"}
 
 
+def test_a_snapshot_that_falls_due_during_accumulation_loses_no_gradient(workspace):
+    due_after_batch_20 = (
+        "import inspect\n"
+        "from windlass._strategies.local_state import LocalState\n"
+        "batch = lambda: max(frame.frame.f_locals.get('batch', 0) for frame in inspect.stack(0)"
+        " if frame.function == 'train')\n"
+        "LocalState.is_snapshot_due = property(lambda _: batch() == 20)\n"
+    )
+    command = workspace.write(due_after_batch_20 + RESTARTED)
+    result = workspace.run(*"windlass train --run-dir run --workers 1 --".split(), *command, "list")
+    assert "restarting it" in result.stdout + result.stderr
+
+
 def test_the_last_local_steps_of_an_unmodified_script_count(workspace):
     # It inspects a batch before it builds the model, then adds 1 to the weight in each step.
     workspace.write("""

@@ -36,6 +36,7 @@ class Pushing(Strategy):
         # Whether the script has been restarted, and has not taken a step since.
         self._is_catching_up = False
         self._snapshot_position = self._pushed_position = self.progress.position(Place.BATCH)
+        self._steps_at_safe_point = self._snapshot_position.steps
 
     @property
     def _local(self) -> LocalState:
@@ -265,6 +266,8 @@ class Pushing(Strategy):
 
     def safe_point(self, place: Place) -> None:
         before, now = self._snapshot_position, self.progress.position(place)
+        # At later points in a step, the script may hold accumulated gradients, which no snapshot has.
+        follows_step, self._steps_at_safe_point = now.steps != self._steps_at_safe_point, now.steps
         if self.progress.target is not None or self.is_over or self._pushed_position.steps != now.steps:
             return
         if self.client.is_ending():
@@ -272,7 +275,7 @@ class Pushing(Strategy):
             return
         # What the script does once per epoch, such as stepping a scheduler, is never more than a push old.
         is_new_epoch = now.epochs != before.epochs or place == Place.LOOP and not self._counts_steps()
-        if is_new_epoch or now.steps != before.steps and self._local.is_snapshot_due:
+        if is_new_epoch or follows_step and self._local.is_snapshot_due:
             self._save_snapshot(now)
 
     def _exact_tensors(self) -> Named:
