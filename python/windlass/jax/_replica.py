@@ -26,8 +26,11 @@ class TreeReplica(Replica):
     def __init__(self, tree: Any, wait: Callable[[], None]) -> None:
         paths, self._structure = jax.tree_util.tree_flatten_with_path(tree)
         self._leaves, self._wait = [leaf for _, leaf in paths], wait
+        # A single array is a tree too, but its path is empty.
         self._places = {
-            jax.tree_util.keystr(path): place for place, (path, leaf) in enumerate(paths) if _is_array(leaf)
+            jax.tree_util.keystr(path) or "params": place
+            for place, (path, leaf) in enumerate(paths)
+            if _is_array(leaf)
         }
         self._writers = {name: _writer(self._leaves[place]) for name, place in self._places.items()}
         self._shapes = {name: np.shape(self._leaves[place]) for name, place in self._places.items()}
