@@ -42,8 +42,6 @@ class Average(Strategy):
         self._deferred_metrics: dict[str, float] | None = None
         self._exchanges = 0
         self._begins_step = True
-        # Whether the script has gradients that a restart would lose.
-        self._is_in_step = False
         self._has_seen_nan = False
         # The parameters after the last step, if the next exchange is to compare them.
         self._fingerprint: drift.Fingerprint | None = None
@@ -62,10 +60,6 @@ class Average(Strategy):
         self.has_loaded_weights = False
         self._statistics = Statistics(self.client, self.peers, self.replica)
         self._checkpoints.before_training()
-
-    def before_step(self) -> None:
-        super().before_step()
-        self._is_in_step = True
 
     def average_gradients(
         self,
@@ -167,7 +161,7 @@ class Average(Strategy):
         self._statistics.average(weight)
 
     def _after_step(self, examples: int, loss: float | None) -> None:
-        self._begins_step, self._is_in_step, self.has_loaded_weights = True, False, False
+        self._begins_step, self.has_loaded_weights = True, False
         if self._has_seen_nan:
             # A gradient scaler skips such a step.
             self._has_seen_nan = False
@@ -187,7 +181,7 @@ class Average(Strategy):
 
     def safe_point(self, place: Place) -> None:
         is_possible = self.progress.target is None and not self._checkpoints.is_repeating and not self.is_over
-        if self.peers.signals & CHECKPOINT and is_possible and self._exchanges and not self._is_in_step:
+        if self.peers.signals & CHECKPOINT and is_possible and self._exchanges and not self.is_in_step:
             self._save_checkpoint(place)
 
     def _save_checkpoint(self, place: Place | None) -> None:

@@ -38,6 +38,8 @@ class Strategy(abc.ABC):
         # In federated modes, the examples after which a round ends; 0 if the adapter calls `end_epoch`.
         self.epoch_examples = 0
         self.is_finished = False
+        # Whether the script may hold gradients for its next step. No checkpoint or snapshot has those.
+        self.is_in_step = False
         # Whether the script has loaded weights that the other workers do not know about yet.
         self.has_loaded_weights = False
         # The tensors that it has loaded then, or None for all of them.
@@ -78,9 +80,11 @@ class Strategy(abc.ABC):
         """Call this before an optimizer changes the replica."""
         self.prepare()
         self.progress.mark_trained()
+        self.is_in_step = True
 
     def after_step(self, examples: int, loss: float | None = None) -> None:
         """Call this after an optimizer has changed the replica, with the examples since the last call."""
+        self.is_in_step = False
         if self._stopped_at is not None:
             self.replica.write(self._stopped_at)
             return

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import struct
 import time
 from pathlib import Path
@@ -76,23 +77,40 @@ class LocalState:
         """Whether enough time has passed since the last snapshot."""
         return time.monotonic() >= self._snapshot_due
 
-    def save_snapshot(self, state: dict[str, Any]) -> None:
-        """Saves the state of the optimizer and everything else that is too large to save with each push."""
+    def save_snapshot(self, state: dict[str, Any], position: Position, is_pending: bool) -> None:
+        """Saves the state of the optimizer and everything else that is too large to save with each push.
+
+        A pending snapshot is valid only once the next step has been pushed, and replaces the last one then.
+        """
         began = time.monotonic()
+        self.settle_pending_snapshot(position)
+        pending = self._directory / f"worker-{self._rank}.pending-{position.training}-{position.steps}"
         with contextlib.suppress(OSError):
-            write_atomically(
-                self._directory / f"worker-{self._rank}.state",
-                *_tree.serialize(state).pieces,
-                is_durable=False,
-            )
+            path = pending if is_pending else self._snapshot_file(self._rank)
+            write_atomically(path, *_tree.serialize(state).pieces, is_durable=False)
         now = time.monotonic()
         self._snapshot_due = now + (now - began) / _SNAPSHOT_TIME_FRACTION
+
+    def settle_pending_snapshot(self, pushed: Position | None) -> bool:
+        """Adopts a pending snapshot if this position is in a later step, and returns whether it did."""
+        for path in self._directory.glob(f"worker-{self._rank}.pending-*"):
+            # An interrupted write leaves a file with another suffix.
+            taken = re.fullmatch(r"\.pending-(\d+)-(\d+)", path.suffix)
+            with contextlib.suppress(OSError):
+                if taken and pushed and (int(taken[1]), int(taken[2])) < (pushed.training, pushed.steps):
+                    path.replace(self._snapshot_file(self._rank))
+                    return True
+                path.unlink()
+        return False
+
+    def _snapshot_file(self, rank: int) -> Path:
+        return self._directory / f"worker-{rank}.state"
 
     def load_snapshot(self, may_borrow: bool) -> dict[str, Any]:
         """Returns this worker's snapshot, or else rank 0's if `may_borrow`, or else an empty dict."""
         for rank in [self._rank, 0] if may_borrow else [self._rank]:
             with contextlib.suppress(OSError, ValueError):
-                state: dict[str, Any] = _tree.loads((self._directory / f"worker-{rank}.state").read_bytes())
+                state: dict[str, Any] = _tree.loads(self._snapshot_file(rank).read_bytes())
                 return state
         return {}
 

@@ -110,6 +110,8 @@ class Pushing(Strategy):
     def _resume(self) -> None:
         snapshot, launcher = self._point.pop("snapshot"), self.launcher
         position = self._local.load_position(self.step, launcher.is_lockstep)
+        if self._local.settle_pending_snapshot(position):
+            snapshot = self._local.load_snapshot(may_borrow=False)
         # In fedavg, a new worker's first step is the first round that it is selected for.
         has_started_before = position is not None or snapshot.get("rank") == launcher.rank
         self._is_catching_up = self.step > 0 and (has_started_before or launcher.mode != "fedavg")
@@ -266,7 +268,6 @@ class Pushing(Strategy):
 
     def safe_point(self, place: Place) -> None:
         before, now = self._snapshot_position, self.progress.position(place)
-        # At later points in a step, the script may hold accumulated gradients, which no snapshot has.
         follows_step, self._steps_at_safe_point = now.steps != self._steps_at_safe_point, now.steps
         if self.progress.target is not None or self.is_over or self._pushed_position.steps != now.steps:
             return
@@ -302,8 +303,10 @@ class Pushing(Strategy):
             "own": self.replica.own_state(),
             "exact": self._exact_tensors(),
         }
+        # A script that continued here would lack the gradients that it has accumulated.
+        is_pending = self.is_in_step and position.place != Place.FINISH
         try:
-            self._local.save_snapshot(state)
+            self._local.save_snapshot(state, position, is_pending)
         except TypeError as error:
             warn(
                 f"the optimizer's state cannot be saved ({error}), so a restarted worker begins with a "

@@ -136,6 +136,8 @@ class Training:
             for batch in own_batches(self.strategy, marked, lambda item: _count_examples(item[0])):
                 data, self._ends_epoch = batch.data
                 self._set_filler(not batch.examples)
+                # Computing a gradient leaves no trace in JAX, so any batch may be part of the next step.
+                self.strategy.is_in_step = True
                 yield data
                 self._wait()
             self._ends_epoch = False

@@ -60,7 +60,7 @@ class Training:
         """Runs a backward pass, which starts at the tensor or tensors `roots`."""
         self.strategy.prepare()
         run_backward()
-        self._loss = loss
+        self._loss, self.strategy.is_in_step = loss, True
         if self.batches:
             self.strategy.progress.mark_trained()
 
