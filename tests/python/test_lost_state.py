@@ -111,3 +111,18 @@ def test_integer_buffers_survive_the_restart_of_a_worker(workspace):
     workspace.train(batch_norm(is_killed=True), "--workers 1")
     assert (workspace.path / "killed").exists()
     assert_matches_pytorch(workspace.model())
+
+
+@requires("torch")
+def test_the_final_model_is_complete_if_rank_0_misses_the_end(workspace):
+    restarts_too_late = """
+import time
+while windlass.rank() == 0 and pathlib.Path("killed").exists() and not pathlib.Path("finished").exists():
+    time.sleep(0.05)
+"""
+    source = batch_norm(restarts_too_late, "windlass.rank() == 0").replace(', share="gradients"', "")
+    done = workspace.train(
+        source + "pathlib.Path('finished').touch()", "--workers 2 --mode diloco --sync-every 5"
+    )
+    assert workspace.model()["num_batches_tracked"] == 60
+    assert "worker 0 is gone" in done.stderr

@@ -58,6 +58,11 @@ class Board:
         """Posts a value, and returns that of rank 0, or b"" if it has none."""
         return self._client.post(key, value)[0] or b""
 
+    def first_present(self, key: str) -> int | None:
+        """Returns the lowest rank that is not gone, and withdraws this worker's value."""
+        posted = self._client.post(key, b"")
+        return next((rank for rank, found in enumerate(posted) if found is not None), None)
+
     def wait_for_all(self, key: str) -> None:
         """Waits until every worker has announced a value, or is gone."""
         while b"" in self._client.post(key, b"waiting"):

@@ -340,6 +340,11 @@ class Pushing(Strategy):
                 hint="running statistics overshoot if workers see them late; use less compression",
             )
 
+    def _is_first_survivor(self, key: str) -> bool:
+        """Whether this worker is the first of those that train on without rank 0."""
+        rank = self.launcher.rank
+        return rank > 0 and not self.is_over and self._board.first_present(key) == rank
+
     def _finish(self) -> None:
         training, key = self.progress.training, f"result of training {self.progress.training}"
         edits = None if self.has_loaded_weights or self.is_over else self._final_edits()
@@ -347,7 +352,10 @@ class Pushing(Strategy):
         self._push_remainder()
         if has_result:
             self._board.announce(key, b"loading")
+        # Afterward, rank 0 may be gone because it has finished, so this is checked before as well.
+        stands_in = self._is_first_survivor(key)
         self.client.finish_training(training)
+        stands_in = stands_in and self._is_first_survivor(key)
         # Weights that rank 0 has loaded after its last step are the result, whatever the others have pushed.
         if has_result:
             if edits is not None:
@@ -363,4 +371,11 @@ class Pushing(Strategy):
         self._check_variances()
         _random.reseed(self.launcher.seed, training)
         self._record_result()
+        if stands_in:
+            self._save_model()
+            warn(
+                f"worker 0 is gone, so worker {self.launcher.rank} completes the final model, and what the "
+                "script does only on rank 0, such as saving, does not happen",
+                hint="load model.safetensors from the run directory",
+            )
         self._save_snapshot(self.progress.position(Place.FINISH))
