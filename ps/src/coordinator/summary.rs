@@ -94,6 +94,7 @@ impl Tally {
     /// moment.
     pub(crate) fn with_decisions_of(mut self, decided: &Self) -> Self {
         self.abandoned = decided.abandoned;
+        self.clients.values_mut().for_each(|client| (client.asked, client.dropped) = (0, 0));
         for then in decided.clients.values() {
             let client = self.client(ClientId(then.client));
             (client.asked, client.dropped) = (then.asked, then.dropped);
@@ -287,6 +288,8 @@ impl Tally {
 
 #[cfg(test)]
 mod tests {
+    use windlass_common::ids::Step;
+
     use super::*;
 
     #[test]
@@ -296,6 +299,23 @@ mod tests {
         tally.staleness = BTreeMap::from([(0, 94), (3, 1), (7, 5)]);
         assert_eq!(tally.staleness_p95(), Some(3));
         assert_eq!(tally.staleness_mean(), Some(0.38));
+    }
+
+    #[test]
+    fn a_checkpoint_does_not_count_a_client_that_is_first_asked_after_its_cut() {
+        let log = |tally: &mut Tally, event| tally.take(&EventLine { at_us: 0, event });
+        let round =
+            |step, client| RoundRecord::new(Step(step), [(ClientId(client), WorkerId(0))].into_iter());
+        let mut tally = Tally::default();
+        log(&mut tally, Event::Opened(round(0, 3)));
+        log(&mut tally, Event::Closed(round(0, 3)));
+        let at_cut = tally.clone();
+        log(&mut tally, Event::Opened(round(1, 5)));
+        log(&mut tally, Event::Dropped { step: Step(1), client: ClientId(5) });
+
+        let saved = tally.with_decisions_of(&at_cut);
+        let counts = Vec::from_iter(saved.clients.values().map(|c| (c.client, c.asked, c.dropped)));
+        assert_eq!(counts, [(3, 1, 0), (5, 0, 0)]);
     }
 
     #[test]
