@@ -577,6 +577,16 @@ impl Client {
         self.call(py, |joined| joined.client.drop_out(ClientId(client)))
     }
 
+    /// As `drop_out`, because the client's update contains NaN or infinity.
+    fn drop_non_finite(&self, py: Python<'_>, client: u32) -> PyResult<()> {
+        self.call(py, |joined| joined.client.drop_non_finite(ClientId(client)))
+    }
+
+    /// Whether the workers are independent sites, none of which can end the run.
+    fn is_federation(&self) -> bool {
+        self.plan.is_federation()
+    }
+
     /// Records that training starts waiting for a background push.
     fn catch_up(&self) {
         self.timeline.catches_up(Instant::now());

@@ -2,16 +2,18 @@
 
 import contextlib
 import math
+import numbers
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike
 
-from ._errors import refused, with_hint
+from ._errors import refused, warn, with_hint
+from ._federation import discard_update
 from ._launcher import FEDERATED_MODES, launcher
 from ._layout import Arrays, Flat, FlatLayout
-from ._windlass import Client, Refused, RunEnded
+from ._windlass import Client, Refused, RunEnded, WindlassError
 
 Fit = Callable[[Arrays, dict[str, Any]], tuple[Sequence[ArrayLike], int, dict[str, Any]]]
 
@@ -26,13 +28,18 @@ class Diverged(RunEnded):
 
 @contextlib.contextmanager
 def aborting_on_error(run: Client) -> Iterator[None]:
-    """Fails the run for all workers if training diverges or Windlass rejects what a client has returned."""
+    """Fails the run if training diverges or Windlass rejects what a client has returned.
+
+    In a federation only this site leaves. It does so for any error, so that no round waits for it.
+    """
     try:
         yield
-    except (Diverged, Refused) as error:
-        # Another worker may already have ended the run.
-        with contextlib.suppress(RunEnded):
-            run.abort(str(error).replace("\nhint: ", "; hint: "), diverged=isinstance(error, Diverged))
+    except Exception as error:
+        is_site_error = run.is_federation() and not isinstance(error, WindlassError)
+        if is_site_error or isinstance(error, (Diverged, Refused)):
+            # Another worker may already have ended the run.
+            with contextlib.suppress(RunEnded):
+                run.abort(str(error).replace("\nhint: ", "; hint: "), diverged=isinstance(error, Diverged))
         raise
 
 
@@ -53,7 +60,7 @@ def train_clients(
     Args:
         fit: Trains one client, like Flower's `NumPyClient.fit`. It is called as `fit(parameters, config)`,
             where `config` has the keys `"client"` (from 0), `"clients"` and `"round"`. It returns the new
-            parameters, the client's number of examples, and a dict of metrics, of which `"loss"` is reported.
+            parameters, the client's number of examples, and a dict of metrics, whose numbers are logged.
         parameters: The initial parameters, as a list of arrays.
         clients: The number of clients.
         rounds: The number of rounds in fedavg, or how many times each client trains in fedbuff and fedasync.
@@ -68,7 +75,7 @@ def train_clients(
 
     Raises:
         Refused: If `clients` or `rounds` is less than 1, or the mode is not federated.
-        RunEnded: If a parameter becomes NaN or infinite, the run fails, or the servers cannot be reached.
+        RunEnded: If training diverges, the run fails, or the servers cannot be reached.
 
     Example:
         def fit(parameters, config):
@@ -85,10 +92,14 @@ def train_clients(
     values = np.empty(layout.size, np.float32)
     layout.pack(parameters, values)
 
+    run: Client | None = None
+
     def train(client: int, round_: int) -> tuple[Any, int, float]:
         """Returns the client's pseudo-gradient, number of examples and loss."""
         config = {"client": client, "clients": clients, "round": round_}
         trained, examples, metrics = fit(layout.unpack(values), config)
+        if run is not None:
+            _log_metrics(run, metrics)
         delta = np.empty_like(values)
         layout.pack(trained, delta)
         np.subtract(values, delta, out=delta)
@@ -129,11 +140,38 @@ def train_clients(
         # If a server fails, the run can roll back to an earlier round even after the last one.
         while step is not None or (step := run.result(values)) is not None:
             for client in run.clients():
-                run.push(*train(client, step), client)
+                try:
+                    run.push(*train(client, step), client)
+                except Diverged:
+                    if not run.is_federation():
+                        raise
+                    discard_update(run, client)
             step = run.pull(values)
         _check_finite(values, "the final model")
     run.leave()
     return layout.unpack(values)
+
+
+def _log_metrics(run: Client, metrics: dict[str, Any]) -> None:
+    """Logs the numbers among a client's metrics, except for the loss, which its push carries."""
+    logged = {str(name): _as_number(value) for name, value in metrics.items() if name != "loss"}
+    try:
+        if found := {name: value for name, value in logged.items() if value is not None}:
+            run.log(found)
+    except Refused as error:
+        warn(
+            f"the metrics that fit() has returned are not logged: {error}",
+            hint="return fewer or shorter names",
+        )
+    except RunEnded:
+        pass  # The push that follows rejoins, or reports the end.
+
+
+def _as_number(value: Any) -> float | None:
+    """Accepts the scalar tensors of any framework too."""
+    if getattr(value, "shape", None) == () and hasattr(value, "item"):
+        value = value.item()
+    return float(value) if isinstance(value, numbers.Real) else None
 
 
 def _check_finite(values: Flat, what: str) -> None:

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow};
 use windlass_common::exit::{Exit, FailureKind};
 use windlass_common::ids::{ClientId, Step, WorkerId};
-use windlass_common::plan::{Membership, Partition, Plan};
+use windlass_common::plan::{Membership, Plan};
 use windlass_common::wire::WorkerReport;
 use windlass_process::{Failure, OrExit};
 
@@ -79,9 +79,9 @@ pub fn train_with(
             client.give_up(failure.to_string());
             Err(failure)
         }
-        // An owner whose data do not fit is refused alone, if the rounds can go on without it.
-        Err(failure) if failure.exit == Exit::Input && may_be_missing(client.plan()) => {
-            client.give_up(failure.to_string());
+        // The message may quote the site's data, so only the kind of the error is sent.
+        Err(failure) if failure.exit == Exit::Input && client.plan().is_federation() => {
+            client.give_up("its data or its model cannot be used".into());
             Err(failure)
         }
         Err(failure) => {
@@ -90,11 +90,6 @@ pub fn train_with(
             Err(failure)
         }
     }
-}
-
-/// Whether this worker's data are its own, and the run needs none of them.
-fn may_be_missing(plan: &Plan) -> bool {
-    plan.clients.partition == Partition::Own && plan.goes_on_without_workers()
 }
 
 /// Whether a worker may leave without ending the run.

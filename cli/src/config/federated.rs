@@ -25,6 +25,7 @@ pub(super) fn clients(config: &RunConfig, script: Option<&ModelSpec>) -> Clients
         held_out: flags.client_holdout,
         feature_noise: flags.feature_noise,
         sizes: Vec::new(),
+        shared_state: script.is_some_and(|script| script.has_client_state),
     }
 }
 

@@ -271,7 +271,7 @@ impl List {
 
     fn data(&mut self, plan: &Plan, data: &Data, clients: &Clients) {
         let Data { path, label_column, validation, train_examples, fingerprint, schema } = data;
-        let Clients { count, partition, held_out, feature_noise, sizes: _ } = clients;
+        let Clients { count, partition, held_out, feature_noise, sizes: _, shared_state: _ } = clients;
         if self.is_script {
             self.add_unless("examples per epoch", *train_examples, 1);
             self.add_unless("partition", partition, &Partition::Iid);

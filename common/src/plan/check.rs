@@ -148,7 +148,7 @@ impl Plan {
     }
 
     fn check_clients(&self) -> Result<(), PlanError> {
-        let Clients { count, partition, held_out, feature_noise, sizes } = &self.clients;
+        let Clients { count, partition, held_out, feature_noise, sizes, shared_state: _ } = &self.clients;
         number("--client-holdout", *held_out, 0.0..=0.99)?;
         number("--feature-noise", *feature_noise, 0.0..=1e6)?;
         let workers = self.cluster.workers_max();

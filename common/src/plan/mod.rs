@@ -130,13 +130,16 @@ pub struct Clients {
     /// The number of examples of each client; empty if they were not known when the plan was made.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sizes: Vec<u32>,
+    /// Whether the workers share the clients' state outside the servers, as those of a Flower app do.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shared_state: bool,
 }
 
 impl Clients {
     /// One client for each worker, with the data dealt at random.
     pub fn one_per_worker(workers: u32) -> Self {
         let (partition, sizes) = (Partition::Iid, Vec::new());
-        Self { count: workers, partition, held_out: 0.0, feature_noise: 0.0, sizes }
+        Self { count: workers, partition, held_out: 0.0, feature_noise: 0.0, sizes, shared_state: false }
     }
 }
 
@@ -515,16 +518,28 @@ impl Plan {
         matches!(&self.mode, Mode::Fedavg(fedavg) if fedavg.quorum < fedavg.cohort)
     }
 
-    /// The client assignment when the training begins with these workers.
-    pub fn hosts(&self, members: &[WorkerId]) -> ClientAssignment {
-        // A script's worker trains on its own data, so no other worker can take over its client.
+    /// Whether the workers are independent sites: each has its own clients, and a round does not need them all. A site
+    /// that fails then leaves the run instead of ending it, and does not disclose its error message.
+    pub fn is_federation(&self) -> bool {
+        let is_pinned = self.has_own_clients()
+            || matches!(&self.mode, Mode::Fedavg(fedavg) if fedavg.hosting == Hosting::Fixed);
+        let is_coupled = self.clients.shared_state || self.is_process_group();
+        self.goes_on_without_workers() && is_pinned && !is_coupled
+    }
+
+    /// Whether each worker is the client with its own number, which no other worker can take over.
+    pub fn has_own_clients(&self) -> bool {
         let is_script = self.training.share.is_some()
             && self.mode.local().is_some()
             && self.clients.count == self.cluster.workers_max();
-        match self.clients.partition {
-            _ if is_script => ClientAssignment::own(self.clients.count),
-            Partition::Own => ClientAssignment::own(self.clients.count),
-            _ => ClientAssignment::dealt(self.clients.count, members),
+        is_script || self.clients.partition == Partition::Own
+    }
+
+    /// The client assignment when the training begins with these workers.
+    pub fn hosts(&self, members: &[WorkerId]) -> ClientAssignment {
+        match self.has_own_clients() {
+            true => ClientAssignment::own(self.clients.count),
+            false => ClientAssignment::dealt(self.clients.count, members),
         }
     }
 }

@@ -87,6 +87,8 @@ pub enum Body {
     ShutDown,
     /// A client of this worker has dropped out of a round, which need not wait for it.
     Dropped { client: ClientId, step: Step },
+    /// As [`Body::Dropped`], because the client's update contains NaN or infinity.
+    NonFinite { client: ClientId, step: Step },
     /// A worker's request. The coordinator replies with a [`Body::Answer`] of the same number.
     Ask { number: u64, question: Question },
     /// An observer wants training to end early: the open round is the last, or the workers are told to stop.

@@ -119,6 +119,7 @@ impl Reader {
             (Body::Done, Role::Worker(_)) => Event::WorkerDone { session },
             (Body::Leave(report), Role::Worker(_)) => Event::WorkerLeft { session, report },
             (Body::Dropped { client, step }, Role::Worker(_)) => Event::Dropped { session, client, step },
+            (Body::NonFinite { client, step }, Role::Worker(_)) => Event::NonFinite { session, client, step },
             (Body::Checkpoint, Role::Observer) => Event::Checkpoint { session },
             (Body::Drain { server }, Role::Observer) => Event::Drain { session, server },
             (Body::Conclude, Role::Observer) => Event::Conclude { session },

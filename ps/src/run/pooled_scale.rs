@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use windlass_common::exit::Exit;
 use windlass_common::ids::WorkerId;
-use windlass_common::plan::Plan;
+use windlass_common::plan::{Mode, Plan};
 use windlass_common::wire::{Body, Envelope, HEADER_BYTES_MAX, Header, Moments};
 use windlass_process::{Failure, OrExit};
 use windlass_transport::{Endpoint, FrameReceiver, FrameSender, Incoming, Role};
@@ -29,7 +29,8 @@ const WAITING_MAX: usize = 64;
 /// The plan with the scale of all owners' features. Whoever joins meanwhile is told to wait.
 ///
 /// # Errors
-/// If a planned worker has not told its sums when the time for joining is over, or the process is to end.
+/// If a planned worker has not told its sums when the time for joining is over, unless a federation has a quorum
+/// without it, or if the process is to end.
 pub(crate) async fn pooled(
     endpoint: &Endpoint,
     mut plan: Plan,
@@ -55,10 +56,19 @@ pub(crate) async fn pooled(
                 None => return failed(Exit::Network, "the socket of server 0 was closed".into()),
             },
             Some((worker, moments)) = told.recv() => {
+                let is_finite = moments.sums.iter().chain(&moments.squares).all(|sum| sum.is_finite());
+                if !is_finite {
+                    tracing::warn!(%worker, "ignoring feature statistics that are not finite");
+                }
+                let moments = if is_finite { moments } else { Moments::default() };
                 tracing::info!(%worker, examples = moments.examples, "received the feature statistics of a data owner");
                 found.insert(worker, moments);
             }
             () = sleep_until(deadline) => {
+                if has_quorum(&plan, &found) {
+                    tracing::warn!(missing = missing(&found), "computing the feature scale without some sites");
+                    break;
+                }
                 return failed(Exit::Run, format!("{} did not join within {within} s", missing(&found)));
             }
             () = &mut *interrupted => return failed(Exit::Interrupted, "server 0 was interrupted".into()),
@@ -67,6 +77,12 @@ pub(crate) async fn pooled(
     plan.data.schema.pool(found.into_values().map(|m| (m.examples, m.sums, m.squares)));
     guests.close("the plan is complete");
     Ok(plan)
+}
+
+/// Whether a federation can start with the sites that have usable data.
+fn has_quorum(plan: &Plan, found: &BTreeMap<WorkerId, Moments>) -> bool {
+    let usable = found.values().filter(|moments| moments.examples > 0).count();
+    plan.is_federation() && matches!(&plan.mode, Mode::Fedavg(fedavg) if usable >= fedavg.quorum as usize)
 }
 
 /// Asks a worker for its sums, and keeps any other process waiting.

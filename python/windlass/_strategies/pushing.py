@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 from .. import _exit, _random, _tree
 from .._connection import Connection
 from .._errors import note, refused, warn
+from .._federation import discard_update
 from .._layout import Flat
 from .._progress import Place, Position, Target
 from .._replica import Kind, Named, Replica
@@ -250,7 +251,10 @@ class Pushing(Strategy):
     ) -> None:
         """Pushes, and pulls the result into `values`."""
         if not all(is_finite(piece) for piece in pieces):
-            self.connection.diverge(f"the update of worker {self.launcher.rank} is not finite")
+            if not self.client.is_federation():
+                self.connection.diverge(f"the update of worker {self.launcher.rank} is not finite")
+            discard_update(self.client, self.launcher.rank)
+            return self._record_step(self.client.pull(self.values))
         examples, loss = (
             min(max(examples, 1), _EXAMPLES_PER_PUSH_MAX),
             math.nan if loss is None else float(loss),
@@ -263,6 +267,12 @@ class Pushing(Strategy):
         self._has_no_more_steps = step is None
 
     def _stop_if_asked(self) -> None:
+        if self._has_no_more_steps and self.client.is_federation() and not self.client.is_idle():
+            warn(
+                "too few sites are still training for a quorum, so the remaining steps of worker "
+                f"{self.launcher.rank} have no effect",
+                hint="this is expected for a site that joined late, or that has more epochs than the others",
+            )
         if self._has_no_more_steps or self.client.is_stopping():
             self._stop()
 

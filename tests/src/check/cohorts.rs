@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use windlass_common::ids::{ClientId, WorkerId};
+use windlass_common::ids::{ClientId, Step, WorkerId};
 use windlass_common::plan::{Fedavg, Membership, Mode};
 use windlass_common::wire::{Entry, Member, Order, Outcome, Stop};
 
@@ -128,6 +128,14 @@ fn who(cohort: &BTreeSet<Entry>) -> Vec<(WorkerId, ClientId)> {
     cohort.iter().map(|e| (e.worker, e.client)).collect()
 }
 
+/// A federation that asks every client has no reason to abandon a round, except for a deadline, a dropout or an early
+/// end: it waits for its sites.
+fn may_abandon(run: &Run, fedavg: &Fedavg, round: Step) -> bool {
+    let waits = run.plan.is_federation() && fedavg.asked == run.plan.clients.count;
+    let is_last = round.index() + 1 == run.opened.len() && run.stop == Stop::Completed;
+    !waits || fedavg.deadline_ms.is_some() || run.plan.heterogeneity.dropout > 0.0 || is_last
+}
+
 fn rounds(run: &Run, fedavg: &Fedavg, is_complete: bool) {
     assert!(
         run.opened.len() == run.closed.len() || !is_complete && run.opened.len() == run.closed.len() + 1,
@@ -147,6 +155,10 @@ fn rounds(run: &Run, fedavg: &Fedavg, is_complete: bool) {
         let possible = fedavg.quorum..=fedavg.cohort;
         let is_possible = cohort.is_empty() || possible.contains(&(cohort.len() as u32));
         assert!(is_possible, "round {step} is closed with {}, {possible:?} are possible", cohort.len());
+        assert!(
+            !cohort.is_empty() || may_abandon(run, fedavg, *step),
+            "round {step} did not wait for a quorum"
+        );
         assert!(cohort.is_sorted(), "round {step} is reduced out of order: {cohort:?}");
     }
     for record in run.histories.iter().flat_map(History::records) {

@@ -146,6 +146,7 @@ impl Config {
                 partition: Partition::Iid,
                 held_out: 0.0,
                 feature_noise: 0.0,
+                shared_state: false,
                 sizes: (0..clients).map(|c| problem.client(ClientId(c)).examples).collect(),
             },
             log: Default::default(),

@@ -142,6 +142,7 @@ impl Played {
                 Event::Exited { session, worker, process, how: "its process ended".into() }
             }
             "abort" => Event::Abort { session: None, reason: command.words.join(" "), kind: None },
+            "aborts" => Event::Abort { session: Some(self.session(&first()?)?), reason: rest(), kind: None },
             "placed" => Event::Placed(Ok(self.placed.clone())),
             "not-placed" => Event::Placed(Err(command.words.join(" "))),
             "stored" => Event::Stored(Ok(())),
@@ -186,6 +187,11 @@ impl Played {
                 Event::Report { shard: shard()?, report: Report::Records(vec![record]) }
             }
             "dropped" => Event::Dropped {
+                session: self.session(&first()?)?,
+                client: ClientId(command.need("client")?),
+                step: Step(command.need("step")?),
+            },
+            "non-finite" => Event::NonFinite {
                 session: self.session(&first()?)?,
                 client: ClientId(command.need("client")?),
                 step: Step(command.need("step")?),

@@ -79,9 +79,10 @@ pub(super) fn plan(command: &Command, servers: u32, shards_per_server: u32) -> R
         },
         clients: Clients {
             count: command.or("clients", workers)?,
-            partition: Partition::Iid,
+            partition: command.or("partition", Partition::Iid)?,
             held_out: 0.0,
             feature_noise: 0.0,
+            shared_state: false,
             sizes: Vec::new(),
         },
         log: Default::default(),

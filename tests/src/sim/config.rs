@@ -270,6 +270,7 @@ impl Config {
                 partition: Partition::Iid,
                 held_out: 0.0,
                 feature_noise: 0.0,
+                shared_state: false,
                 sizes: (0..clients).map(|c| self.problem.client(ClientId(c)).examples).collect(),
             },
             log: Default::default(),
@@ -305,6 +306,33 @@ impl Config {
     /// Whether the run must get over all of its faults: no server is away for long, and workers come back
     /// before the others give them up.
     pub fn must_complete(&self) -> bool {
+        self.has_healthy_quorum() || self.has_only_passing_faults()
+    }
+
+    /// Whether this is a federation in which no fault touches a server, or the sites of some quorum.
+    fn has_healthy_quorum(&self) -> bool {
+        let Mode::Fedavg(fedavg) = &self.mode else { return false };
+        let mut faulty = Vec::new();
+        for fault in &self.faults {
+            match fault.what {
+                What::Crash(site)
+                | What::Abort(site)
+                | What::Join(site)
+                | What::Leave(site)
+                | What::Cut(site, _)
+                | What::Pause(Place::Worker(site), _)
+                | What::Partition { from: Place::Worker(site), .. }
+                | What::Partition { to: Place::Worker(site), .. } => faulty.push(site),
+                _ => return false,
+            }
+        }
+        let plan = self.plan();
+        let healthy =
+            (0..plan.clients.count).filter(|client| !faulty.contains(&WorkerId(client % self.workers)));
+        plan.is_federation() && self.network.loss <= 1_000 && healthy.count() >= fedavg.quorum as usize
+    }
+
+    fn has_only_passing_faults(&self) -> bool {
         let away = |fault: &Fault| match fault.what {
             What::DiskFull => 0,
             What::Abort(_) => u64::MAX,

@@ -117,6 +117,7 @@ impl Config {
         compensate(seed, &mut config);
         compute_ahead(seed, &mut config);
         wait_for_result(seed, pushes, &mut config);
+        federate(seed, deliveries, &mut config);
         config
     }
 }
@@ -282,6 +283,27 @@ fn wait_for_result(seed: u64, pushes: u64, config: &mut Config) {
     let is_planned = draw.once_in(4);
     let part = |draw: &mut Draw| if is_planned { u64::MAX } else { draw.within(1, pushes * 3 / 2) };
     config.parts = (0..config.workers_max()).map(|_| part(&mut draw)).collect();
+}
+
+/// Turns half of the runs with a quorum into federations that ask every client, and lets some of their sites fail.
+/// The numbers have a stream of their own, too.
+fn federate(seed: u64, deliveries: u64, config: &mut Config) {
+    let mut draw = Draw(Rng::new(seed, Purpose::Simulation(20)));
+    let (Mode::Fedavg(fedavg), Some(clients @ 2..)) = (&mut config.mode, config.clients) else { return };
+    if kind(seed) != "quorum" || draw.once_in(2) {
+        return;
+    }
+    (fedavg.hosting, fedavg.asked, fedavg.cohort) = (Hosting::Fixed, clients, clients);
+    fedavg.quorum = draw.within(1, u64::from(clients) - 1) as u32;
+    if draw.once_in(2) {
+        (fedavg.deadline_ms, config.dropout) = (None, 0.0);
+    }
+    for _ in 0..draw.within(0, 3) {
+        let site = WorkerId(draw.within(0, u64::from(config.workers) - 1) as u32);
+        let what = draw.one(&[What::Abort(site), What::Crash(site)]);
+        config.faults.push(Fault { at: draw.within(0, deliveries), what });
+    }
+    config.faults.sort_by_key(|f| f.at);
 }
 
 fn scaling(draw: &mut Draw) -> StalenessScaling {

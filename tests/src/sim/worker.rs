@@ -332,7 +332,7 @@ impl World<'_> {
         }
     }
 
-    /// Lets a worker find a fault of its own, and end the run for all.
+    /// Lets a worker find a fault of its own, and end the run for all. A site of a federation only exits.
     pub(super) fn abort(&mut self, worker: WorkerId) {
         let seat = self.seat(worker);
         let control = seat.control.filter(|_| seat.phase == Phase::Working);
@@ -345,6 +345,10 @@ impl World<'_> {
                 UP,
                 Message::Coordinator(coordinator::Event::Abort { session, reason, kind: None }),
             );
+            if self.plan.is_federation() {
+                self.counts.add("sites failed", 1);
+                self.end(Place::Worker(worker), "it has failed".into(), false);
+            }
         }
     }
 

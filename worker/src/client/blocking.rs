@@ -396,6 +396,15 @@ impl BlockingClient {
         self.driver.drive(inner.client.drop_out(client))
     }
 
+    /// As [`Client::drop_non_finite`].
+    ///
+    /// # Errors
+    /// As [`Client::drop_non_finite`].
+    pub fn drop_non_finite(&mut self, client: ClientId) -> Result<(), ClientError> {
+        let inner = here(&mut self.place, &self.driver)?;
+        self.driver.drive(inner.client.drop_non_finite(client))
+    }
+
     /// As [`Client::local_steps`], unless an exchange goes on behind the computation.
     pub fn local_steps(&self) -> Option<Arc<AtomicU64>> {
         match &self.place {

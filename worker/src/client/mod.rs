@@ -433,8 +433,22 @@ impl Client {
         self.session.say(Body::Dropped { client, step }).await
     }
 
+    /// As [`drop_out`](Self::drop_out), because the client's update contains NaN or infinity. The run fails if that
+    /// costs three consecutive rounds their quorum.
+    ///
+    /// # Errors
+    /// If the run has ended.
+    pub async fn drop_non_finite(&mut self, client: ClientId) -> Result<(), ClientError> {
+        let step = self.core.step();
+        match self.session.say(Body::NonFinite { client, step }).await {
+            // The next pull rejoins, and the round then asks for this client again.
+            Err(error) if error.is_passing() => Ok(()),
+            said => said,
+        }
+    }
+
     /// Leaves the run. Leaving before [`Next::Finished`] ends it for all where its membership is fixed; where
-    /// it is elastic the others go on, and this worker may join again.
+    /// it is elastic, and in a federation, the others go on, and this worker may join again.
     ///
     /// # Errors
     /// If the coordinator could not be told within [`Patience::farewell`].
@@ -468,7 +482,8 @@ impl Client {
         self.session.say(Body::Metrics { metrics }).await
     }
 
-    /// Ends the run for all, and says why.
+    /// Ends the run for all, and says why. In a [federation](Plan::is_federation), only this worker leaves, and
+    /// `reason` is not sent, because it may quote private data.
     ///
     /// # Errors
     /// If the coordinator could not be told within [`Patience::farewell`].
@@ -483,6 +498,7 @@ impl Client {
     pub async fn abort_as(mut self, reason: String, kind: Option<FailureKind>) -> Result<(), ClientError> {
         self.watch.depart(Departure::Ended);
         let within = self.options.patience.farewell;
+        let reason = if self.plan().is_federation() { String::new() } else { reason };
         let told = self.session.say_last(vec![Body::Abort { reason, kind }], within).await;
         self.endpoint.shutdown(within).await;
         told

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use windlass_common::cohort;
-use windlass_common::exit::Exit;
+use windlass_common::exit::{Exit, FailureKind};
 use windlass_common::ids::{ClientId, Step};
 use windlass_common::kernels::floats::Floats;
 use windlass_common::plan::{LocalWork, Mode, StragglerWork};
@@ -97,7 +97,17 @@ impl Trainer<'_> {
                 self.client.drop_out(client).map_err(failure)?;
             }
             for client in staying {
-                let (push, work) = self.trained(client, round)?;
+                let (push, work) = match self.trained(client, round) {
+                    Err(error)
+                        if error.kind == Some(FailureKind::Diverged)
+                            && self.client.plan().is_federation() =>
+                    {
+                        tracing::warn!(%error, "discarding an update");
+                        self.client.drop_non_finite(client).map_err(failure)?;
+                        continue;
+                    }
+                    trained => trained?,
+                };
                 if self.client.push(push, work).map_err(failure)? == PushResult::Unused {
                     // The round is closed, or has to be started again.
                     break;

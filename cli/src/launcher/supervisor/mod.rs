@@ -73,6 +73,8 @@ pub(super) struct Supervisor {
     exit_deadline: Option<Instant>,
     /// The first script that failed after it had finished training.
     failed_script: Option<Exited>,
+    /// The first site that failed while its federation continued.
+    failed_site: Option<Exited>,
 }
 
 /// Something that the supervisor reacts to.
@@ -126,6 +128,7 @@ impl Supervisor {
             unexplained: Vec::new(),
             exit_deadline: None,
             failed_script: None,
+            failed_site: None,
         }
     }
 
@@ -426,12 +429,28 @@ impl Supervisor {
             ExitAction::Wait => self.unexplained.push((Instant::now() + EXPLANATION_TIMEOUT, exited)),
             ExitAction::Restart => self.restart(exited)?,
             ExitAction::RestartOnRequest => self.processes.restart_on_request(exited.role)?,
+            ExitAction::Fail(_) if self.continues_without(exited.role) => {
+                exited.last_lines.iter().for_each(|line| self.progress.notice(&format!("    {line}")));
+                self.progress.notice(&format!("{}; the other sites continue without it", exited.message()));
+                self.failed_site.get_or_insert(exited);
+            }
             ExitAction::Fail(exit) => {
                 let message = format!("{}; the run cannot continue without it", exited.message());
                 return Err(Failure::new(exit, message).with_details(exited.last_lines));
             }
         }
         Ok(Flow::Continue)
+    }
+
+    /// Whether this is a site of a federation that may have other sites left. The coordinator decides whether they
+    /// are enough for a quorum.
+    fn continues_without(&self, role: Role) -> bool {
+        let processes = &self.processes;
+        let is_running = |role: Role| is_worker(&role) && processes.children.has(role);
+        let has_others = processes.is_multi_node()
+            || processes.restarts.next_due().is_some()
+            || processes.roles().into_iter().any(is_running);
+        is_worker(&role) && self.plan.is_federation() && has_others
     }
 
     /// Training continues without the script's evaluator. Other exits are ignored.

@@ -147,8 +147,12 @@ impl Supervisor {
                 self.on_late_failure(exited);
             }
         }
-        let Some(exited) = self.failed_script.take() else { return Ok(()) };
-        let message = format!("{} after training; the final model is saved", exited.message());
+        let (exited, outcome) = match (self.failed_site.take(), self.failed_script.take()) {
+            (Some(exited), _) => (exited, ", but the other sites have completed the run"),
+            (None, Some(exited)) => (exited, " after training"),
+            (None, None) => return Ok(()),
+        };
+        let message = format!("{}{outcome}; the final model is saved", exited.message());
         Err(Failure::new(Exit::Run, message).with_details(exited.last_lines))
     }
 

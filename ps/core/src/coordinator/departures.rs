@@ -4,6 +4,7 @@ use windlass_common::ids::{Step, WorkerId};
 use windlass_common::wire::{Body, Phase, Reject, WorkerReport, WorkerState};
 
 use super::members::Worker;
+use super::rounds::Rounds;
 use super::{Coordinator, Effect};
 use crate::rules::Rejoin;
 use crate::{SessionId, Time};
@@ -18,6 +19,11 @@ impl Coordinator {
     ) {
         let Some(id) = self.worker_at(session) else { return };
         let (is_elastic, is_over) = (self.is_elastic(), self.is_over());
+        let is_early = !(report.finished && (self.has_all() || self.stages.stage.is_idle()));
+        if self.plan.is_federation() && is_early && !is_over {
+            self.workers.entry(id).and_modify(|worker| worker.report = report);
+            return self.withdraw(now, id, "it left before the end", out);
+        }
         let Some(worker) = self.workers.get_mut(&id) else { return };
         worker.report = report;
         worker.session = None;
@@ -115,6 +121,10 @@ impl Coordinator {
     }
 
     fn give_up_stalled(&mut self, now: Time, out: &mut Vec<Effect>) {
+        // The round deadline is the only limit on a site's local training.
+        if self.plan.is_federation() && self.rounds.as_ref().is_some_and(Rounds::is_open) {
+            return;
+        }
         let deadline = self.plan.cluster.stall_deadline_s;
         let stalled = self.shard_reports.holding().find(|(id, since)| {
             let since = |w: &Worker| w.stepped.max(w.transferred).max(*since);
@@ -125,7 +135,9 @@ impl Coordinator {
         });
         let Some((id, _)) = stalled else { return };
         let step = self.workers.get(&id).map_or(Step(0), |w| w.step);
-        if self.is_elastic() {
+        if self.plan.is_federation() {
+            self.dismiss(now, id, &format!("it held up the end of training for {deadline} s"), out);
+        } else if self.is_elastic() {
             self.refuse(id, Reject::Stalled { worker: id, still_s: deadline }, out);
             let why = format!("it blocked other workers at step {step} for {deadline} s");
             self.gone(now, id, WorkerState::Silent, &why, out);
@@ -135,7 +147,7 @@ impl Coordinator {
         }
     }
 
-    fn refuse(&mut self, id: WorkerId, reason: Reject, out: &mut Vec<Effect>) {
+    pub(super) fn refuse(&mut self, id: WorkerId, reason: Reject, out: &mut Vec<Effect>) {
         if let Some(session) = self.workers.get_mut(&id).and_then(|w| w.session.take()) {
             out.push(Effect::Send { session, body: Body::Refused(reason) });
         }

@@ -69,7 +69,11 @@ impl Coordinator {
     /// is lost needs to come back for that.
     pub(super) fn conclude_if_all_done(&mut self, out: &mut Vec<Effect>) {
         let has_all = self.has_all();
-        let mut members = self.workers.values().filter(|w| w.member || !self.is_elastic());
+        let members = self
+            .workers
+            .iter()
+            .filter(|(id, w)| (w.member || !self.is_elastic()) && (w.is_active() || !self.is_given_up(**id)));
+        let mut members = members.map(|(_, worker)| worker);
         let has_ended = |w: &Worker| w.is_done || w.state == WorkerState::Left || has_all && !w.is_active();
         let is_asked = self.workers.values().any(|w| w.is_done);
         let is_asked = is_asked && self.are_finishes_flushed();
@@ -124,6 +128,7 @@ impl Coordinator {
         self.conclude_if_all_done(out);
         let deadline = self.plan.cluster.rejoin_deadline_s;
         match self.plan.cluster.membership {
+            _ if self.plan.is_federation() => self.watch_sites(now, out),
             Membership::Fixed => self.give_up_the_lost(now, deadline, out),
             Membership::Elastic { .. } => self.fail_if_deserted(now, deadline, out),
         }

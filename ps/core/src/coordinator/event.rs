@@ -186,6 +186,15 @@ pub enum Event {
         /// The round.
         step: Step,
     },
+    /// A client has dropped out of a round, because its update contains NaN or infinity.
+    NonFinite {
+        /// The control stream of its worker.
+        session: SessionId,
+        /// The client.
+        client: ClientId,
+        /// The round.
+        step: Step,
+    },
     /// An observer wants training to end early.
     Conclude {
         /// Its control stream.

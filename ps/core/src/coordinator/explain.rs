@@ -54,6 +54,7 @@ pub(super) fn waiting(of: &Coordinator) -> String {
             }
         }
         (Phase::Done | Phase::Failed, _) => String::new(),
+        (Phase::Training, _) if of.lacks_quorum() => "too few sites are present; waiting for a quorum".into(),
         (Phase::Training, _) => match of.plan.cluster.membership {
             Membership::Elastic { .. } if of.workers.values().any(|w| w.member) => String::new(),
             Membership::Elastic { .. } => "no workers are active; waiting for one to join".into(),
@@ -151,6 +152,11 @@ fn of_gathering(of: &Coordinator, status: &Status) -> Option<String> {
     }
     let left = of.plan.cluster.join_deadline_s.saturating_sub(waited);
     Some(match missing(of).is_empty() {
+        false if of.has_quorum_of(|_, worker| worker.is_ready()) => format!(
+            "Training has not started after {waited} s: {}. A quorum is present, so it will start without the \
+             missing sites in {left} s.",
+            status.waiting
+        ),
         true => format!(
             "Training has not started after {waited} s: {}. Check whether a server is stopped or \
              overloaded. The run will fail in {left} s.",
@@ -260,6 +266,12 @@ fn of_worker(of: &Coordinator, status: &Status, worker: &WorkerStatus) -> Option
 
 /// Says until when a lost worker may come back to its place, and what happens if it does not.
 fn back(of: &Coordinator, id: WorkerId, how: &str) -> String {
+    if of.lacks_quorum() {
+        return format!(
+            "Too few sites are present for a quorum. {how} with the same identity within {} s, or the run will fail.",
+            of.quorum_deadline().seconds_since(of.now)
+        );
+    }
     let gone = of.workers.get(&id).map_or(0, |w| of.now.seconds_since(w.lost_at));
     let left = of.plan.cluster.rejoin_deadline_s.saturating_sub(gone);
     if !of.plan.goes_on_without_workers() || !of.workers.values().any(Worker::is_active) {
@@ -295,9 +307,13 @@ fn of_holding(of: &Coordinator, status: &Status, worker: &WorkerStatus) -> Optio
     if longest.since_us < HOLDING_US.max(usual_us) {
         return None;
     }
+    let limit = match of.plan.is_federation() && of.rounds.as_ref().is_some_and(Rounds::is_open) {
+        true => "Only `--round-deadline` limits how long a round waits for it.".to_owned(),
+        false => format!("It times out after {stall_deadline_s} s without a step."),
+    };
     Some(format!(
         "{} for {id}, which has been blocking for {}. It is alive and at step {}, so it is slow or hung: \
-         check its log. It times out after {stall_deadline_s} s without a step.",
+         check its log. {limit}",
         waiters(status, id),
         seconds(longest.since_us),
         worker.step,

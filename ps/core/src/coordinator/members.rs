@@ -124,6 +124,10 @@ impl Worker {
         self.state == WorkerState::Active
     }
 
+    pub(super) fn is_lost(&self) -> bool {
+        matches!(self.state, WorkerState::Silent | WorkerState::Dead)
+    }
+
     /// Whether it takes part and every shard knows it.
     pub(super) fn is_ready(&self) -> bool {
         self.is_active() && self.pending.is_none()
@@ -183,8 +187,15 @@ impl Coordinator {
 
     /// Handles a worker that has closed its connection because it cannot take part.
     pub(super) fn withdrew(&mut self, now: Time, session: SessionId, why: &str, out: &mut Vec<Effect>) {
-        let Some(id) = self.worker_at(session) else { return };
+        if let Some(id) = self.worker_at(session) {
+            self.withdraw(now, id, why, out);
+        }
+    }
+
+    /// Takes out a worker that is not expected to come back soon.
+    pub(super) fn withdraw(&mut self, now: Time, id: WorkerId, why: &str, out: &mut Vec<Effect>) {
         self.workers.entry(id).and_modify(|worker| worker.has_withdrawn = true);
+        self.give_up_sites(|worker| worker.has_withdrawn);
         self.gone(now, id, WorkerState::Dead, why, out);
         if self.phase == Phase::Gathering {
             self.start_if_ready(now, out);
@@ -240,6 +251,9 @@ impl Coordinator {
         }
         if let Some(rounds) = &mut self.rounds {
             rounds.take_back(id);
+            if self.plan.is_federation() {
+                rounds.ask_again(id);
+            }
         }
         out.push(Effect::Membership { worker: id, what: format!("joined as incarnation {incarnation}") });
         let moved = self.deal_hosts();
@@ -426,6 +440,10 @@ impl Coordinator {
         let Some(worker) = self.workers.get_mut(&id) else { return };
         if worker.state == WorkerState::Silent {
             worker.state = WorkerState::Active;
+            if let Some(rounds) = self.rounds.as_mut().filter(|_| self.plan.is_federation()) {
+                rounds.take_back(id);
+                rounds.ask_again(id);
+            }
             out.push(Effect::Membership { worker: id, what: "is responding again".into() });
         }
         worker.heard = Some(now);

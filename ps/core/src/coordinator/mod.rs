@@ -7,6 +7,7 @@ mod departures;
 mod ending;
 mod event;
 mod explain;
+mod federation;
 mod flushes;
 mod members;
 mod posts;
@@ -40,6 +41,7 @@ pub use windlass_common::records::Placed;
 use crate::coordinator::averaging::Averaging;
 use crate::coordinator::checkpoints::Checkpoints;
 use crate::coordinator::closing::Closing;
+use crate::coordinator::federation::Federation;
 use crate::coordinator::flushes::Flushes;
 use crate::coordinator::members::Worker;
 use crate::coordinator::posts::Posts;
@@ -104,6 +106,7 @@ pub struct Coordinator {
     unplaced: Vec<SessionId>,
     closing: Closing,
     rounds: Option<Rounds>,
+    federation: Federation,
     progress: Progress,
     shard_reports: ShardReports,
     checkpoints: Checkpoints,
@@ -263,6 +266,7 @@ impl Coordinator {
             unplaced: Vec::new(),
             closing: Closing::new(&plan, state.open),
             rounds,
+            federation: Federation::default(),
             progress: Progress::from(state.examples, state.steps),
             shard_reports: ShardReports::default(),
             stages: Stages::new(&plan, restore.as_ref().map_or(Stage(0), |restore| restore.stage)),
@@ -351,19 +355,14 @@ impl Coordinator {
             }
             Event::Withdrew { session, why } => self.withdrew(now, session, &why, out),
             Event::Lost { session, why, silent } => self.lost(now, session, &why, silent, out),
-            Event::Abort { session, reason, kind } => {
-                if session.is_none_or(|s| self.is_current(s)) {
-                    let is_worker = session.is_some_and(|session| self.worker_at(session).is_some());
-                    self.repeats |= is_worker && !self.has_ended();
-                    self.fail_as(reason, kind, out);
-                }
-            }
+            Event::Abort { session, reason, kind } => self.aborted(now, session, (reason, kind), out),
             Event::ShutDown { reason } => self.shut_down(now, reason, out),
             Event::ServerShutDown { session, server } => self.server_shut_down(now, session, server, out),
             Event::Checkpoint { session } => self.checkpoint_asked(now, session, out),
             Event::Drain { session, server } => self.drain(session, server, out),
             Event::CheckpointKept { number, kept } => self.checkpoint_kept(now, number, kept, out),
             Event::Dropped { session, client, step } => self.dropped(now, session, client, step, out),
+            Event::NonFinite { session, client, step } => self.non_finite(now, session, (client, step), out),
             Event::Conclude { session } => self.conclude(now, session, out),
             Event::Report { shard, report } => self.report(now, shard, report, out),
             Event::Measured { server, meter } => self.progress.measured(server, meter),
@@ -432,7 +431,7 @@ impl Coordinator {
 
     /// Opens the next round, if the run has rounds.
     fn open_round(&mut self, now: Time, out: &mut Vec<Effect>) {
-        if self.rounds.is_none() || self.stages.stage.is_idle() {
+        if self.rounds.is_none() || self.stages.stage.is_idle() || self.stop_if_exhausted(out) {
             return;
         }
         let members = self.members();
@@ -455,7 +454,7 @@ impl Coordinator {
             None if self.all_done => None,
             None => self.closing.verdict(|| !self.ready().is_empty()),
         };
-        if let Some(cohort) = cohort {
+        if let Some(cohort) = cohort.and_then(|cohort| self.unless_waiting(now, cohort)) {
             self.close(now, cohort, out);
         }
     }
@@ -475,9 +474,11 @@ impl Coordinator {
         if let Some(rounds) = &mut self.rounds {
             rounds.close();
         }
+        let is_abandoned = cohort.is_empty();
         out.push(Effect::Closed { step, cohort: cohort.clone() });
         self.to_all_shards(&Order::Close { step, cohort }, out);
         self.open_round(now, out);
+        self.check_divergence(is_abandoned, out);
     }
 
     fn dropped(
@@ -597,6 +598,10 @@ impl Coordinator {
         };
         let deadline = self.plan.cluster.join_deadline_s;
         if now >= self.began.plus_seconds(deadline) {
+            if self.has_quorum_of(|_, worker| worker.is_ready()) {
+                self.loading_since = Some(now);
+                return self.start_if_ready(now, out);
+            }
             let reason = match &self.unwritten {
                 Some((_, why)) => format!("training could not start within {deadline} s: {why}"),
                 None => format!("{missing} did not join within {deadline} s"),
@@ -612,6 +617,27 @@ impl Coordinator {
             for session in self.workers.values().filter_map(|w| w.session).chain(servers) {
                 out.push(Effect::Send { session, body: Body::NotYet { missing: missing.clone() } });
             }
+        }
+    }
+
+    /// A process has failed. That ends the run, unless it is a site of a federation.
+    fn aborted(
+        &mut self,
+        now: Time,
+        session: Option<SessionId>,
+        (reason, kind): (String, Option<FailureKind>),
+        out: &mut Vec<Effect>,
+    ) {
+        let worker = session.and_then(|session| self.worker_at(session));
+        if let Some(id) = worker.filter(|_| self.plan.is_federation()) {
+            let why = match kind {
+                Some(FailureKind::Diverged) => "its training diverged",
+                _ => "it reported an error, whose message is in its own log",
+            };
+            self.withdraw(now, id, why, out);
+        } else if session.is_none_or(|s| self.is_current(s)) {
+            self.repeats |= worker.is_some() && !self.has_ended();
+            self.fail_as(reason, kind, out);
         }
     }
 

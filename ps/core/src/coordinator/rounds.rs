@@ -8,7 +8,7 @@
 //! | when there is a quorum, and all missing clients belong to lost workers | the complete pushes |
 //!
 //! A round that is over with fewer pushes than the plan's `quorum` is abandoned: it is closed with none, and
-//! still counts as a round.
+//! still counts as a round. A federation may keep it open instead (`federation.rs`).
 //!
 //! Cohorts follow from plan and round alone, not from the workers that are there, nor from earlier draws.
 //! The exception is workers that have finished training: their clients are not drawn, and a round that asks fewer
@@ -49,6 +49,8 @@ struct Open {
     tasks: Vec<Task>,
     /// Clients that will not push.
     dropped: BTreeSet<ClientId>,
+    /// Clients that nothing waits for, because their workers are away.
+    away: BTreeSet<ClientId>,
     /// The pushes that every shard has, of workers that the clients are assigned to.
     complete: BTreeSet<Entry>,
     /// The clients that may still push, by the worker that they are assigned to. No worker is without any.
@@ -57,9 +59,9 @@ struct Open {
 }
 
 impl Open {
-    fn new(tasks: Vec<Task>, dropped: BTreeSet<ClientId>, deadline: Option<Time>) -> Self {
-        let (complete, missing) = Default::default();
-        let mut open = Self { tasks, dropped, complete, missing, deadline };
+    fn new(tasks: Vec<Task>, away: BTreeSet<ClientId>, deadline: Option<Time>) -> Self {
+        let (dropped, complete, missing) = Default::default();
+        let mut open = Self { tasks, dropped, away, complete, missing, deadline };
         open.count_missing();
         open
     }
@@ -70,12 +72,16 @@ impl Open {
         found.ok().map(|index| self.tasks[index].worker)
     }
 
+    fn is_excused(&self, client: ClientId) -> bool {
+        self.dropped.contains(&client) || self.away.contains(&client)
+    }
+
     /// Counts the missing clients anew. This is for changes that are rarer than pushes.
     fn count_missing(&mut self) {
         let pushed: BTreeSet<ClientId> = self.complete.iter().map(|entry| entry.client).collect();
         self.missing.clear();
         for &Task { client, worker } in &self.tasks {
-            if !pushed.contains(&client) && !self.dropped.contains(&client) {
+            if !pushed.contains(&client) && !self.is_excused(client) {
                 self.missing.entry(worker).or_default().insert(client);
             }
         }
@@ -234,12 +240,12 @@ impl Rounds {
         }
         let mut has_changed = false;
         for task in open.tasks.iter_mut().filter(|t| !is_member(t.worker)) {
-            if open.dropped.contains(&task.client) {
+            if open.dropped.contains(&task.client) || open.away.contains(&task.client) {
                 continue;
             }
             let host = hosts.of(task.client);
             if self.fedavg.hosting == Hosting::Fixed && !is_member(host) {
-                open.dropped.insert(task.client);
+                open.away.insert(task.client);
                 continue;
             }
             task.worker = match self.fedavg.hosting {
@@ -262,7 +268,7 @@ impl Rounds {
             && let Some(open) = &mut self.open
         {
             let its = open.tasks.iter().filter(|t| t.worker == worker).map(|t| t.client);
-            open.dropped.extend(its);
+            open.away.extend(its);
             open.missing.remove(&worker);
         }
     }
@@ -270,6 +276,25 @@ impl Rounds {
     /// Notes that a worker has come back. From the next round on its clients are waited for again.
     pub(crate) fn take_back(&mut self, worker: WorkerId) {
         self.given_up.remove(&worker);
+    }
+
+    /// Makes the open round wait for the clients of a worker that has come back.
+    pub(crate) fn ask_again(&mut self, worker: WorkerId) {
+        if let Some(open) = &mut self.open {
+            for task in open.tasks.iter().filter(|task| task.worker == worker) {
+                open.away.remove(&task.client);
+            }
+            open.count_missing();
+        }
+    }
+
+    /// Stops the time of the open round. It starts again from zero with [`Self::heard`].
+    pub(crate) fn suspend_deadline(&mut self) {
+        self.open.iter_mut().for_each(|open| open.deadline = None);
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.open.is_some()
     }
 
     /// Notes that a client has pushed in the open round, or dropped out of it.
@@ -292,7 +317,7 @@ impl Rounds {
             && open.worker_of(client) == Some(worker)
         {
             open.waits_no_more_for(client, worker);
-            return open.dropped.insert(client);
+            return !open.away.contains(&client) && open.dropped.insert(client);
         }
         false
     }

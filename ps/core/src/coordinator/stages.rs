@@ -6,7 +6,7 @@
 //! or leave.
 
 use windlass_common::ids::{ShardId, Stage, WorkerId};
-use windlass_common::plan::{Every, Plan};
+use windlass_common::plan::{Every, Mode, Plan};
 use windlass_common::wire::{
     Answer, Body, Order, Phase, Question, Reject, ShardReport, StageInfo, Wait, WorkerState,
 };
@@ -140,17 +140,20 @@ impl Coordinator {
 
     /// The workers whose clients no round may ask, in order of rank.
     pub(super) fn retired(&self) -> Vec<WorkerId> {
+        // Where all sites are asked, one that is away keeps its task, so that it can join the open round.
+        let asks_all =
+            matches!(&self.plan.mode, Mode::Fedavg(fedavg) if fedavg.asked == self.plan.clients.count);
+        let redraws = self.plan.is_open() && !(self.plan.is_federation() && asks_all);
         let is_retired = |id: WorkerId, worker: &Worker| {
             let has_finished = worker.finished.is_some_and(|flush| self.flushes.is_done(flush));
             // In an open-ended run no other worker takes over the client of one that is away.
-            let is_away =
-                self.plan.is_open() && (self.is_given_up(id) || (self.is_elastic() && !worker.member));
+            let is_away = redraws && (self.is_given_up(id) || (self.is_elastic() && !worker.member));
             has_finished || is_away
         };
         self.workers.iter().filter(|(id, worker)| is_retired(**id, worker)).map(|(&id, _)| id).collect()
     }
 
-    fn is_given_up(&self, id: WorkerId) -> bool {
+    pub(super) fn is_given_up(&self, id: WorkerId) -> bool {
         self.rounds.as_ref().is_some_and(|rounds| rounds.has_given_up(id))
     }
 
@@ -193,7 +196,8 @@ impl Coordinator {
     fn enter_next_stage_if_due(&mut self, now: Time, out: &mut Vec<Effect>) {
         let waiters = Vec::from_iter(self.barrier_waiters());
         let left = self.workers.iter().find(|(_, worker)| worker.has_left()).map(|(&id, _)| id);
-        if let Some(worker) = left.filter(|_| self.stages.stage.is_idle() && !self.is_elastic()) {
+        let needs_all = !self.is_elastic() && !self.plan.is_federation();
+        if let Some(worker) = left.filter(|_| self.stages.stage.is_idle() && needs_all) {
             for (id, request) in waiters {
                 let reason = Reject::Absent { worker, waiting: "to begin the next training".into() };
                 self.answer(id, request, Err(reason), out);

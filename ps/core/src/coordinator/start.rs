@@ -29,7 +29,7 @@ impl Coordinator {
     pub(super) fn await_starting(&mut self, now: Time, out: &mut Vec<Effect>) {
         let timeout = self.plan.cluster.stall_deadline_s;
         let overdue = self.starting.extract_if(.., |_, (_, since)| now >= since.plus_seconds(timeout)).min();
-        if let (Some((id, _)), Phase::Gathering) = (overdue, self.phase) {
+        if let (Some((id, _)), Phase::Gathering, false) = (overdue, self.phase, self.plan.is_federation()) {
             return self.fail(not_loaded(id, timeout), out);
         }
         for &id in self.starting.keys() {
@@ -60,6 +60,7 @@ impl Coordinator {
         self.loading_since = None;
         self.phase = Phase::Training;
         self.closing.begin(&self.ready());
+        self.give_up_sites(|worker| worker.state == WorkerState::Expected);
         out.push(Effect::Started);
         let moved = self.deal_hosts();
         if !moved.is_empty() {
@@ -79,7 +80,14 @@ impl Coordinator {
         let timeout = self.plan.cluster.stall_deadline_s;
         let first = self.loading().next();
         match first {
-            Some(id) if now >= since.plus_seconds(timeout) => self.fail(not_loaded(id, timeout), out),
+            Some(id) if now >= since.plus_seconds(timeout) => {
+                match self.has_quorum_of(|_, worker| worker.is_ready() && !worker.is_loading) {
+                    true => {
+                        self.dismiss(now, id, &format!("it did not load its data within {timeout} s"), out)
+                    }
+                    false => self.fail(not_loaded(id, timeout), out),
+                }
+            }
             Some(_) => {}
             None if self.workers.values().any(|worker| worker.state == WorkerState::Dead) => {
                 self.give_up_the_lost(now, self.plan.cluster.rejoin_deadline_s, out);

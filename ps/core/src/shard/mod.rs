@@ -76,6 +76,8 @@ pub struct Shard<B> {
     is_elastic: bool,
     /// Whether clients push. Otherwise each worker pushes for itself.
     by_client: bool,
+    /// Whether a worker may push only for the client with its own number.
+    is_own_client: bool,
     /// Whether pushes in a buffer count by their examples.
     by_work: bool,
     schedule: Schedule,
@@ -219,6 +221,7 @@ impl<B: PushedGradient> Shard<B> {
             rejoin: rules::rejoin(plan),
             is_elastic: plan.cluster.membership != Membership::Fixed,
             by_client: plan.mode.local().is_some(),
+            is_own_client: plan.mode.local().is_none() || plan.has_own_clients(),
             by_work: plan.training.interval.is_some(),
             schedule: plan.schedule.clone(),
             goal: plan.goal(),

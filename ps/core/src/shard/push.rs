@@ -29,7 +29,7 @@ impl<B: PushedGradient> Shard<B> {
             let found = count * 4;
             return Err(Reject::WrongPayload { expected: held.push.payload_bytes, found });
         }
-        if !self.by_client && client.0 != worker.0 {
+        if self.is_own_client && client.0 != worker.0 {
             return Err(Reject::WrongClient { client, worker });
         }
         let reply = |reply| Effect::Reply { session: held.session, reply };

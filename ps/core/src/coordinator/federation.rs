@@ -1,0 +1,173 @@
+//! Decides how a federation continues without some of its sites.
+//!
+//! No site can end a run that has a quorum without it. While fewer sites than a quorum are present, the round stays
+//! open, and the run fails only after the rejoin timeout. [`Plan::is_federation`] says which runs follow these rules.
+//!
+//! [`Plan::is_federation`]: windlass_common::plan::Plan::is_federation
+
+use windlass_common::exit::FailureKind;
+use windlass_common::ids::{ClientId, Step, WorkerId};
+use windlass_common::plan::Mode;
+use windlass_common::wire::{Entry, Phase, Reject, WorkerState};
+
+use super::members::Worker;
+use super::rounds::Rounds;
+use super::{Coordinator, Effect};
+use crate::{SessionId, Time};
+
+/// Training has diverged once non-finite updates have cost this many consecutive rounds their quorum.
+const SPOILED_ROUNDS_MAX: u32 = 3;
+
+/// What the coordinator tracks for a federation.
+#[derive(Debug, Default)]
+pub(super) struct Federation {
+    /// Since when the run has been waiting for sites to return.
+    waiting_since: Option<Time>,
+    /// Whether the open round has lost an update that was not finite.
+    has_non_finite: bool,
+    /// How many of the last rounds were abandoned after losing such an update.
+    spoiled_rounds: u32,
+}
+
+impl Coordinator {
+    fn quorum(&self) -> usize {
+        if let Mode::Fedavg(fedavg) = &self.plan.mode { fedavg.quorum as usize } else { 0 }
+    }
+
+    /// Whether this is a federation in which the sites that `counts` selects have enough clients for a quorum.
+    pub(super) fn has_quorum_of(&self, counts: impl Fn(WorkerId, &Worker) -> bool) -> bool {
+        let hosts = (0..self.plan.clients.count).map(|client| self.hosts.of(ClientId(client)));
+        let selected = hosts.filter(|id| self.workers.get(id).is_some_and(|worker| counts(*id, worker)));
+        self.plan.is_federation() && selected.take(self.quorum()).count() == self.quorum()
+    }
+
+    /// Whether so many scripts have finished their epochs that no further round can have a quorum.
+    fn is_exhausted(&self) -> bool {
+        let may_train = |id, worker: &Worker| {
+            let is_away = self.is_given_up(id) || (self.is_elastic() && !worker.member);
+            !worker.has_finished() && worker.state != WorkerState::Left && !is_away
+        };
+        self.plan.is_federation()
+            && self.workers.values().any(Worker::has_finished)
+            && !self.has_quorum_of(may_train)
+    }
+
+    fn needs_rounds(&self) -> bool {
+        let is_concluded = self.rounds.as_ref().is_some_and(Rounds::is_concluded);
+        !(self.has_all() || is_concluded || self.stages.stage.is_idle() || self.is_exhausted())
+    }
+
+    /// Whether a federation cannot train until a site arrives.
+    pub(super) fn lacks_quorum(&self) -> bool {
+        self.plan.is_federation()
+            && self.needs_rounds()
+            && !self.has_quorum_of(|_, worker| worker.is_active() && !worker.has_finished())
+    }
+
+    /// When the run stops waiting for sites to return. A site whose process is loading extends that.
+    pub(super) fn quorum_deadline(&self) -> Time {
+        let since = self.federation.waiting_since.unwrap_or(self.now);
+        let since = self.workers.values().map(|worker| worker.starting_at).fold(since, Time::max);
+        since.plus_seconds(self.plan.cluster.rejoin_deadline_s)
+    }
+
+    /// The pushes with which a round that is over is closed, or `None` if it has to wait for a quorum instead.
+    pub(super) fn unless_waiting(&mut self, now: Time, cohort: Vec<Entry>) -> Option<Vec<Entry>> {
+        if !self.plan.is_federation() || cohort.len() >= self.quorum() {
+            return Some(cohort);
+        }
+        if !self.lacks_quorum() {
+            return Some(Vec::new());
+        }
+        self.federation.waiting_since.get_or_insert(now);
+        self.rounds.as_mut()?.suspend_deadline();
+        None
+    }
+
+    /// Gives up sites that have been away for too long, and ends a run that has waited too long for a quorum.
+    pub(super) fn watch_sites(&mut self, now: Time, out: &mut Vec<Effect>) {
+        let timeout = self.plan.cluster.rejoin_deadline_s;
+        let is_overdue = |w: &Worker| w.is_lost() && now >= w.awaited_since().plus_seconds(timeout);
+        self.give_up_sites(is_overdue);
+        if !self.lacks_quorum() && self.workers.values().any(Worker::is_active) {
+            if let (Some(_), Some(rounds)) = (self.federation.waiting_since.take(), &mut self.rounds) {
+                rounds.heard(now);
+            }
+            return;
+        }
+        self.federation.waiting_since.get_or_insert(now);
+        if now < self.quorum_deadline() {
+            return;
+        }
+        if self.has_all() {
+            // The last sites were lost before they could report that they had finished.
+            self.phase = Phase::Finishing;
+            self.settle_the_lost(out);
+            return self.finalize_if_settled(out);
+        }
+        let absent = self.workers.iter().filter(|(_, worker)| worker.is_lost());
+        let absent: String =
+            absent.map(|(id, worker)| format!("; {id} was lost ({})", worker.why_lost)).collect();
+        let quorum = self.quorum();
+        self.fail(
+            format!("too few sites for a quorum of {quorum} were present for {timeout} s{absent}"),
+            out,
+        );
+    }
+
+    /// Stops waiting for these sites until they join again.
+    pub(super) fn give_up_sites(&mut self, is_given_up: impl Fn(&Worker) -> bool) {
+        if let Some(rounds) = self.rounds.as_mut().filter(|_| self.plan.is_federation()) {
+            let sites = self.workers.iter().filter(|(_, worker)| is_given_up(worker));
+            sites.for_each(|(&id, _)| rounds.give_up(id));
+        }
+    }
+
+    /// Disconnects a site that holds up the start or the end of training.
+    pub(super) fn dismiss(&mut self, now: Time, id: WorkerId, why: &str, out: &mut Vec<Effect>) {
+        let still_s = self.plan.cluster.stall_deadline_s;
+        self.refuse(id, Reject::Stalled { worker: id, still_s }, out);
+        self.withdraw(now, id, why, out);
+    }
+
+    /// Ends the training of the remaining sites if they are too few for a quorum. Returns whether they are.
+    pub(super) fn stop_if_exhausted(&mut self, out: &mut Vec<Effect>) -> bool {
+        let is_exhausted = self.is_exhausted();
+        if is_exhausted {
+            self.ready().into_iter().for_each(|id| self.finish_stage(id, out));
+        }
+        is_exhausted
+    }
+
+    /// A client drops out of a round because its update contains NaN or infinity.
+    pub(super) fn non_finite(
+        &mut self,
+        now: Time,
+        session: SessionId,
+        (client, step): (ClientId, Step),
+        out: &mut Vec<Effect>,
+    ) {
+        let (Some(worker), Some(rounds)) = (self.worker_at(session), &mut self.rounds) else { return };
+        if rounds.dropped(client, worker, step) {
+            rounds.heard(now);
+            self.federation.has_non_finite = true;
+            let what = format!("discarded the update of {client} in round {step}, which is not finite");
+            out.extend([Effect::Membership { worker, what }, Effect::Dropped { step, client }]);
+            self.close_if_due(now, out);
+        }
+    }
+
+    /// Notes that a round has closed, and fails a run that has diverged.
+    pub(super) fn check_divergence(&mut self, is_abandoned: bool, out: &mut Vec<Effect>) {
+        let Federation { has_non_finite, spoiled_rounds, .. } = &mut self.federation;
+        *spoiled_rounds =
+            if std::mem::take(has_non_finite) && is_abandoned { *spoiled_rounds + 1 } else { 0 };
+        if *spoiled_rounds == SPOILED_ROUNDS_MAX {
+            let reason = format!(
+                "training diverged: {SPOILED_ROUNDS_MAX} consecutive rounds had too few finite updates for a quorum; \
+                 hint: lower the sites' learning rate, or check their data for NaN"
+            );
+            self.fail_as(reason, Some(FailureKind::Diverged), out);
+        }
+    }
+}
