@@ -7,5 +7,6 @@ pub mod floats;
 pub mod mix;
 pub mod multiply_add;
 pub mod reduce;
+pub mod robust;
 pub mod runs;
 pub mod sparse;

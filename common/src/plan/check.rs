@@ -44,12 +44,15 @@ impl Plan {
         whole("--evaluate-every", training.evaluate_every, 1, i64::MAX as u64)?;
         whole("the number of training examples", self.data.train_examples, 1, u32::MAX.into())?;
         self.data.schema.check()?;
-        let is_open = training.passes == f64::INFINITY && self.model.name == OWN_MODEL;
+        let is_open =
+            training.passes == f64::INFINITY && (self.model.name == OWN_MODEL || self.study.is_some());
         if !(training.passes > 0.0 && training.passes <= 1e6 || is_open) {
             return PlanError::range("--epochs", training.passes, "use a value above 0 and at most 1000000");
         }
         self.check_clients()?;
         self.check_mode()?;
+        self.check_study()?;
+        self.check_aggregation()?;
         self.check_replicas()?;
         self.check_process_group()?;
         self.check_share()?;
@@ -121,6 +124,7 @@ impl Plan {
         let pushes = "pushes per step";
         let (flag, held, what) = match &self.mode {
             Mode::Sync { .. } => ("--workers", self.cluster.workers, pushes),
+            Mode::Fedavg(_) if self.study.is_some() => ("--sites", self.cluster.workers, pushes),
             Mode::Fedavg(fedavg) => ("--ask", fedavg.asked, pushes),
             Mode::Softsync { buffer, .. } | Mode::Fedbuff { buffer, .. } => ("--buffer", *buffer, pushes),
             mode if mode.compensation().is_some() => {

@@ -1,5 +1,6 @@
 //! Holds the plan: the checked, complete configuration of a run, the same text for every process.
 
+mod aggregation;
 mod check;
 mod checkpoints;
 mod cluster;
@@ -11,9 +12,11 @@ mod partition;
 mod process_group;
 mod schema;
 mod share;
+mod study;
 
 use serde::{Deserialize, Serialize};
 
+pub use aggregation::{Aggregate, Aggregation};
 pub use checkpoints::{
     Checkpoints, EVERY_SECONDS_MAX, Every, EveryError, KEEP_ALL, KEEP_MAX, final_checkpoint_timeout_s,
 };
@@ -31,6 +34,7 @@ pub use partition::{DIRICHLET_CLASS_DRAWS_MAX, DIRICHLET_CLASS_EXAMPLES_MIN, Par
 pub use process_group::ProcessGroup;
 pub use schema::{Decimal, Scale, Schema};
 pub use share::Share;
+pub use study::{SITES_MAX, Study};
 
 use crate::codec::{Codec, Patch};
 use crate::cohort::ClientAssignment;
@@ -86,6 +90,12 @@ pub struct Plan {
     pub log: LogKeeps,
     /// The way of training.
     pub mode: Mode,
+    /// Which federated updates count, and how they are combined.
+    #[serde(default, skip_serializing_if = "Aggregation::is_default")]
+    pub aggregation: Aggregation,
+    /// The settings of a study; `None` for any other run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub study: Option<Study>,
     /// The processes of the run.
     pub cluster: Cluster,
     /// The owners of data.
@@ -412,6 +422,7 @@ impl Plan {
         let differences = [
             ("its model", self.model != other.model),
             ("its mode", self.mode != other.mode),
+            ("its aggregation rule", self.aggregation.rule != other.aggregation.rule),
             ("its optimizer", self.optimizer != other.optimizer),
             ("its codecs", self.codecs != other.codecs),
             ("its learning rate", self.schedule != other.schedule),
@@ -440,6 +451,9 @@ impl Plan {
         }
         if let (Mode::Fedavg(fedavg), Mode::Fedavg(other)) = (&mut self.mode, &other.mode) {
             fedavg.rounds = other.rounds;
+            if self.study.is_some() {
+                fedavg.deadline_ms = other.deadline_ms;
+            }
         }
         self
     }
@@ -500,7 +514,8 @@ impl Plan {
 
     /// Whether the training is over when all workers have done their part, and not before.
     pub fn is_open(&self) -> bool {
-        let has_rounds = matches!(self.mode, Mode::Fedavg(_)) && self.training.share.is_none();
+        let is_planned = self.training.share.is_none() || self.study.is_some();
+        let has_rounds = matches!(self.mode, Mode::Fedavg(_)) && is_planned;
         self.training.passes.is_infinite() && !has_rounds
     }
 
@@ -524,7 +539,7 @@ impl Plan {
         let is_pinned = self.has_own_clients()
             || matches!(&self.mode, Mode::Fedavg(fedavg) if fedavg.hosting == Hosting::Fixed);
         let is_coupled = self.clients.shared_state || self.is_process_group();
-        self.goes_on_without_workers() && is_pinned && !is_coupled
+        self.study.is_some() || (self.goes_on_without_workers() && is_pinned && !is_coupled)
     }
 
     /// Whether each worker is the client with its own number, which no other worker can take over.

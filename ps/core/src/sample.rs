@@ -7,6 +7,8 @@ use windlass_common::plan::{Clients, Cluster, Data, FORMAT, Membership, Mode, Mo
 pub(crate) fn plan(mode: Mode, servers: u32, workers: u32) -> Plan {
     Plan {
         format: FORMAT,
+        aggregation: Default::default(),
+        study: None,
         name: "sample".into(),
         seed: 1,
         mode,

@@ -27,6 +27,7 @@ use std::sync::Arc;
 use windlass_common::codec::Patch;
 use windlass_common::ids::{Examples, ShardId, Step, Version};
 use windlass_common::kernels::mix::{mix, mix_in_place};
+use windlass_common::kernels::robust::sum_of_squares;
 use windlass_common::layout::Layout;
 use windlass_common::optimizer::{Gradient, Optimizer, Pass, Sgd, State, Together, Update};
 use windlass_common::placement::{Placement, Slice};
@@ -340,6 +341,16 @@ impl Store {
         }
     }
 
+    /// The squared norm of an update to the shard, without running statistics, whose scale is that of the data. It is
+    /// finite only if all elements are, including those.
+    pub fn squares(&self, update: &[f32]) -> f64 {
+        let of_slice = |slice: &StoredSlice| {
+            let squares = sum_of_squares(&update[slice.offset..][..slice.current.len()]);
+            if slice.rule == Some(UpdateRule::Change) && squares.is_finite() { 0.0 } else { squares }
+        };
+        self.slices.iter().map(of_slice).sum()
+    }
+
     /// How often something has been applied.
     pub fn version(&self) -> Version {
         self.version
@@ -401,7 +412,7 @@ impl Store {
         let (of_shard, hands) = (self.optimizer, self.hands.clone());
         let mut bases = match pushes {
             Combined::Compensated(push) => Some(push.pulled.values().rev()),
-            Combined::Mean(_) | Combined::Sum(..) | Combined::Alone(_) => None,
+            Combined::Mean(_) | Combined::Trimmed(..) | Combined::Sum(..) | Combined::Alone(_) => None,
         };
         self.next_version(|change| {
             let Change { rule, offset: from, current, next, state, spares, place } = change;

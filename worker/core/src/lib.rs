@@ -158,6 +158,11 @@ impl Worker {
         self.next.step
     }
 
+    /// The version of the newest values at hand on the first shard.
+    pub fn version(&self) -> Option<Version> {
+        self.links.first()?.have[self.newest]
+    }
+
     /// Who is to be trained on the values at hand; empty where the worker trains on all that it has.
     pub fn clients(&self) -> &[ClientId] {
         // A shard lacks at least what comes after that which it has: the longest list has all that some shard

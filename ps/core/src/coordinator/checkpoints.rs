@@ -38,6 +38,9 @@ pub struct RunState {
     pub rounds: u64,
     /// Whether no further round was to be opened.
     pub concluded: bool,
+    /// The number of rounds that a study was planned with. It continues despite `concluded` if it is given more.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub study_rounds: Option<u64>,
     /// Examples applied, as far as the coordinator had heard.
     pub examples: Examples,
     /// Optimizer steps made, as far as the coordinator had heard.
@@ -136,6 +139,11 @@ impl Checkpoints {
         self.running.is_some()
     }
 
+    /// When the checkpoint that is being taken was begun.
+    pub(super) fn running_since(&self) -> Option<Time> {
+        self.running.as_ref().map(|running| running.began)
+    }
+
     /// Adapts the interval to a checkpoint that took this long to write.
     fn adapt(&mut self, write_us: u64) {
         if let Some(least) = self.adaptive_from_s {
@@ -198,7 +206,9 @@ impl Coordinator {
             incarnations: lives.map(|(&id, w)| (id, w.incarnation)).collect(),
             open: self.closing.open(),
             rounds: self.rounds.as_ref().map_or(0, |rounds| rounds.closed()),
-            concluded: self.rounds.as_ref().is_some_and(|rounds| rounds.is_concluded()),
+            concluded: self.study.is_concluded
+                || self.rounds.as_ref().is_some_and(|rounds| rounds.is_concluded()),
+            study_rounds: self.plan.study_rounds(),
             examples: self.progress.examples(),
             steps: self.progress.steps(),
         }

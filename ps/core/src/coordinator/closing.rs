@@ -158,6 +158,16 @@ impl Closing {
         self.open = self.open.next();
     }
 
+    /// Takes a complete push out of the open step.
+    pub(crate) fn reject(&mut self, entry: Entry) {
+        self.complete.remove(&entry);
+    }
+
+    /// Drops the open step, and opens this one.
+    pub(crate) fn skip_to(&mut self, step: Step) {
+        (self.open, self.arrived, self.complete) = (step, BTreeMap::new(), BTreeSet::new());
+    }
+
     /// Waits no longer for this worker, until it departs or joins again. What it has pushed counts.
     pub(crate) fn done(&mut self, worker: WorkerId) {
         self.expected.remove(&worker);

@@ -122,7 +122,8 @@ impl Coordinator {
 
     fn give_up_stalled(&mut self, now: Time, out: &mut Vec<Effect>) {
         // The round deadline is the only limit on a site's local training.
-        if self.plan.is_federation() && self.rounds.as_ref().is_some_and(Rounds::is_open) {
+        let is_in_round = self.plan.is_federation() && self.rounds.as_ref().is_some_and(Rounds::is_open);
+        if is_in_round || self.plan.study.is_some() {
             return;
         }
         let deadline = self.plan.cluster.stall_deadline_s;
@@ -220,6 +221,7 @@ impl Coordinator {
     /// void.
     pub(super) fn leave_open_step(&mut self, id: WorkerId) {
         self.closing.depart(id, self.rejoin == Rejoin::Redo);
+        self.guard.retain(|entry| entry.worker != id);
         if let Some(rounds) = &mut self.rounds {
             rounds.void(id);
         }

@@ -32,6 +32,7 @@ impl Coordinator {
     /// goal, none needs to come back.
     pub(super) fn finish_if_all_gone(&mut self, out: &mut Vec<Effect>) {
         if self.phase == Phase::Training
+            && self.plan.study.is_none()
             && !self.is_rolling_back()
             && self.first_finished().is_some()
             && self.workers.values().all(|w| !w.is_active())
@@ -56,7 +57,7 @@ impl Coordinator {
         out.push(Effect::Membership { worker: id, what: "finished training".into() });
         self.closing.done(id);
         self.to_all_shards(&Order::Done { worker: id }, out);
-        if self.plan.training.share.is_some() {
+        if self.plan.training.share.is_some() || self.plan.study.is_some() {
             self.finish_stage(id, out);
         }
         self.conclude_if_all_done(out);
@@ -75,7 +76,7 @@ impl Coordinator {
             .filter(|(id, w)| (w.member || !self.is_elastic()) && (w.is_active() || !self.is_given_up(**id)));
         let mut members = members.map(|(_, worker)| worker);
         let has_ended = |w: &Worker| w.is_done || w.state == WorkerState::Left || has_all && !w.is_active();
-        let is_asked = self.workers.values().any(|w| w.is_done);
+        let is_asked = self.plan.study.is_none() && self.workers.values().any(|w| w.is_done);
         let is_asked = is_asked && self.are_finishes_flushed();
         if self.phase == Phase::Training && !self.all_done && is_asked && members.all(has_ended) {
             if self.plan.training.share.is_some() {
@@ -94,6 +95,7 @@ impl Coordinator {
 
     pub(super) fn finalize_if_settled(&self, out: &mut Vec<Effect>) {
         if self.workers.values().all(|w| w.pending.is_none()) {
+            self.summarize_validations(out);
             self.to_all_shards(&Order::Finalize, out);
         }
     }
@@ -132,7 +134,9 @@ impl Coordinator {
             Membership::Fixed => self.give_up_the_lost(now, deadline, out),
             Membership::Elastic { .. } => self.fail_if_deserted(now, deadline, out),
         }
-        let (Some(left), Phase::Training) = (self.first_finished(), self.phase) else { return };
+        let (Some(left), Phase::Training, None) = (self.first_finished(), self.phase, self.plan.study) else {
+            return;
+        };
         if self.stages.stage.is_idle() && !self.all_done {
             // Idle workers may take as long as they like.
             return;

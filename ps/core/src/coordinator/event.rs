@@ -5,7 +5,8 @@ use windlass_common::ids::{ClientId, MembershipVersion, ServerId, ShardId, Step,
 use windlass_common::plan::Plan;
 use windlass_common::records::Placed;
 use windlass_common::wire::{
-    Body, Entry, Member, Meter, Order, Question, RankNotice, Report, Stop, Task, Traffic, WorkerReport,
+    Body, Entry, Member, Meter, Order, Question, RankNotice, Report, Site, Stop, Task, Traffic, Validation,
+    WorkerReport,
 };
 
 use super::checkpoints::Complete;
@@ -15,6 +16,15 @@ use crate::SessionId;
 /// What can happen to the coordinator.
 #[derive(Debug)]
 pub enum Event {
+    /// The sites that have enrolled in a study, at the start and whenever they change.
+    Roster(Vec<Site>),
+    /// A federation has already waited for its sites while it pooled their feature statistics, and this many came.
+    Pooled {
+        /// The number of sites.
+        sites: usize,
+    },
+    /// A combiner has received a model from the server above.
+    Install(Box<super::GlobalModel>),
     /// A server offers its shards.
     ServerJoined {
         /// Its control stream.
@@ -257,6 +267,37 @@ pub enum Effect {
         /// Numbers by name.
         metrics: Vec<(String, f64)>,
     },
+    /// An update has been discarded. For the log of the run.
+    Rejection {
+        /// The worker that computed it.
+        worker: WorkerId,
+        /// Its client.
+        client: ClientId,
+        /// The open step or round.
+        step: Step,
+        /// The reason, in words.
+        why: String,
+    },
+    /// The sites of a study have changed. For the log of the run.
+    Sites(Vec<Site>),
+    /// A site has evaluated a global model. For the log of the run.
+    Validation {
+        /// The site.
+        worker: WorkerId,
+        /// Its result.
+        validation: Validation,
+    },
+    /// The results for a global model are final. For the log of the run.
+    Validated {
+        /// Their weighted mean.
+        mean: Validation,
+        /// The number of sites that have evaluated the model.
+        sites: u32,
+        /// Whether they include a quorum of the sites that train.
+        has_quorum: bool,
+    },
+    /// Whether a combiner can contribute to the rounds above it has changed.
+    Readiness(super::Readiness),
     /// The set of workers has changed. For the log of the run.
     Members {
         /// The new membership version.

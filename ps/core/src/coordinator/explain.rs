@@ -32,6 +32,10 @@ const QUEUE_LONG: u32 = 128;
 pub(super) fn waiting(of: &Coordinator) -> String {
     match (of.phase, &of.failure) {
         (_, Some(reason)) => reason.clone(),
+        (Phase::Gathering, _) if of.plan.study.is_some() => {
+            let awaited = of.awaited_sites().0.max(of.quorum());
+            format!("waiting for sites: {} of {awaited} are ready", of.present_sites())
+        }
         (Phase::Gathering, _) if of.loading_since.is_some() => {
             let names: Vec<String> = of.loading().map(|id| id.to_string()).collect();
             format!("loading the data on {}", names.join(", "))
@@ -54,6 +58,9 @@ pub(super) fn waiting(of: &Coordinator) -> String {
             }
         }
         (Phase::Done | Phase::Failed, _) => String::new(),
+        (Phase::Training, _) if of.awaits_upstream() && !of.lacks_quorum() => {
+            "waiting for the upstream server".into()
+        }
         (Phase::Training, _) if of.lacks_quorum() => "too few sites are present; waiting for a quorum".into(),
         (Phase::Training, _) => match of.plan.cluster.membership {
             Membership::Elastic { .. } if of.workers.values().any(|w| w.member) => String::new(),
@@ -128,6 +135,8 @@ fn needed(of: &Coordinator) -> Vec<WorkerId> {
 /// What is wrong and what to do, in one or more sentences for each matter.
 pub(super) fn advice(of: &Coordinator, status: &Status) -> Vec<String> {
     match status.phase {
+        // Sites come and go as a matter of course, and the organizer cannot restart them.
+        _ if of.plan.study.is_some() => of_checkpoints(status).into_iter().chain(of_log(status)).collect(),
         Phase::Gathering => of_gathering(of, status).into_iter().collect(),
         Phase::Training => {
             let workers = status.workers.iter().filter_map(|w| of_worker(of, status, w));

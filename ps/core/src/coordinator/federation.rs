@@ -5,44 +5,47 @@
 //!
 //! [`Plan::is_federation`]: windlass_common::plan::Plan::is_federation
 
-use windlass_common::exit::FailureKind;
-use windlass_common::ids::{ClientId, Step, WorkerId};
+use windlass_common::ids::{ClientId, WorkerId};
 use windlass_common::plan::Mode;
 use windlass_common::wire::{Entry, Phase, Reject, WorkerState};
 
 use super::members::Worker;
 use super::rounds::Rounds;
 use super::{Coordinator, Effect};
-use crate::{SessionId, Time};
-
-/// Training has diverged once non-finite updates have cost this many consecutive rounds their quorum.
-const SPOILED_ROUNDS_MAX: u32 = 3;
+use crate::Time;
 
 /// What the coordinator tracks for a federation.
 #[derive(Debug, Default)]
 pub(super) struct Federation {
     /// Since when the run has been waiting for sites to return.
     waiting_since: Option<Time>,
-    /// Whether the open round has lost an update that was not finite.
-    has_non_finite: bool,
-    /// How many of the last rounds were abandoned after losing such an update.
-    spoiled_rounds: u32,
+    /// The most sites that the start waits for, if the others have already missed the join timeout.
+    pub(super) awaited_max: Option<usize>,
 }
 
 impl Coordinator {
-    fn quorum(&self) -> usize {
-        if let Mode::Fedavg(fedavg) = &self.plan.mode { fedavg.quorum as usize } else { 0 }
+    /// The number of updates that a round needs.
+    pub(super) fn quorum(&self) -> usize {
+        match (self.plan.study, &self.plan.mode) {
+            (Some(_), _) => self.plan.study_quorum(self.study_members()),
+            (None, Mode::Fedavg(fedavg)) => fedavg.quorum as usize,
+            (None, _) => 0,
+        }
     }
 
     /// Whether this is a federation in which the sites that `counts` selects have enough clients for a quorum.
     pub(super) fn has_quorum_of(&self, counts: impl Fn(WorkerId, &Worker) -> bool) -> bool {
         let hosts = (0..self.plan.clients.count).map(|client| self.hosts.of(ClientId(client)));
+        let hosts = hosts.filter(|id| self.study.trains(*id));
         let selected = hosts.filter(|id| self.workers.get(id).is_some_and(|worker| counts(*id, worker)));
         self.plan.is_federation() && selected.take(self.quorum()).count() == self.quorum()
     }
 
     /// Whether so many scripts have finished their epochs that no further round can have a quorum.
     fn is_exhausted(&self) -> bool {
+        if self.plan.study.is_some() {
+            return self.is_study_exhausted();
+        }
         let may_train = |id, worker: &Worker| {
             let is_away = self.is_given_up(id) || (self.is_elastic() && !worker.member);
             !worker.has_finished() && worker.state != WorkerState::Left && !is_away
@@ -60,6 +63,7 @@ impl Coordinator {
     /// Whether a federation cannot train until a site arrives.
     pub(super) fn lacks_quorum(&self) -> bool {
         self.plan.is_federation()
+            && self.rounds.is_some()
             && self.needs_rounds()
             && !self.has_quorum_of(|_, worker| worker.is_active() && !worker.has_finished())
     }
@@ -73,10 +77,12 @@ impl Coordinator {
 
     /// The pushes with which a round that is over is closed, or `None` if it has to wait for a quorum instead.
     pub(super) fn unless_waiting(&mut self, now: Time, cohort: Vec<Entry>) -> Option<Vec<Entry>> {
-        if !self.plan.is_federation() || cohort.len() >= self.quorum() {
+        if !self.plan.is_federation() || self.rounds.is_none() || cohort.len() >= self.quorum() {
             return Some(cohort);
         }
-        if !self.lacks_quorum() {
+        // A study whose sites have run out of epochs ends without this round.
+        let is_ending = self.plan.study.is_some() && self.is_exhausted();
+        if !self.lacks_quorum() && !is_ending {
             return Some(Vec::new());
         }
         self.federation.waiting_since.get_or_insert(now);
@@ -96,7 +102,7 @@ impl Coordinator {
             return;
         }
         self.federation.waiting_since.get_or_insert(now);
-        if now < self.quorum_deadline() {
+        if now < self.quorum_deadline() || self.plan.study.is_some() {
             return;
         }
         if self.has_all() {
@@ -133,41 +139,9 @@ impl Coordinator {
     /// Ends the training of the remaining sites if they are too few for a quorum. Returns whether they are.
     pub(super) fn stop_if_exhausted(&mut self, out: &mut Vec<Effect>) -> bool {
         let is_exhausted = self.is_exhausted();
-        if is_exhausted {
+        if is_exhausted && self.plan.study.is_none() {
             self.ready().into_iter().for_each(|id| self.finish_stage(id, out));
         }
         is_exhausted
-    }
-
-    /// A client drops out of a round because its update contains NaN or infinity.
-    pub(super) fn non_finite(
-        &mut self,
-        now: Time,
-        session: SessionId,
-        (client, step): (ClientId, Step),
-        out: &mut Vec<Effect>,
-    ) {
-        let (Some(worker), Some(rounds)) = (self.worker_at(session), &mut self.rounds) else { return };
-        if rounds.dropped(client, worker, step) {
-            rounds.heard(now);
-            self.federation.has_non_finite = true;
-            let what = format!("discarded the update of {client} in round {step}, which is not finite");
-            out.extend([Effect::Membership { worker, what }, Effect::Dropped { step, client }]);
-            self.close_if_due(now, out);
-        }
-    }
-
-    /// Notes that a round has closed, and fails a run that has diverged.
-    pub(super) fn check_divergence(&mut self, is_abandoned: bool, out: &mut Vec<Effect>) {
-        let Federation { has_non_finite, spoiled_rounds, .. } = &mut self.federation;
-        *spoiled_rounds =
-            if std::mem::take(has_non_finite) && is_abandoned { *spoiled_rounds + 1 } else { 0 };
-        if *spoiled_rounds == SPOILED_ROUNDS_MAX {
-            let reason = format!(
-                "training diverged: {SPOILED_ROUNDS_MAX} consecutive rounds had too few finite updates for a quorum; \
-                 hint: lower the sites' learning rate, or check their data for NaN"
-            );
-            self.fail_as(reason, Some(FailureKind::Diverged), out);
-        }
     }
 }

@@ -175,7 +175,8 @@ impl Coordinator {
     /// The number of workers that training needs to begin: those planned, minus any that are excused.
     pub(super) fn workers_to_begin(&self) -> usize {
         let excused = self.workers.values().filter(|w| self.is_excused(w)).count();
-        (self.plan.cluster.workers as usize).saturating_sub(excused).max(1)
+        let planned = (self.plan.cluster.workers as usize).saturating_sub(excused);
+        planned.min(self.federation.awaited_max.unwrap_or(planned)).max(1)
     }
 
     /// Whether training may begin without a worker that has joined and has gone again of its own accord. A worker
@@ -212,6 +213,10 @@ impl Coordinator {
     ) {
         if self.is_over() {
             out.push(Effect::Send { session, body: Body::Refused(Reject::Ended) });
+            return;
+        }
+        if self.study.is_revoked(id) {
+            out.push(Effect::Send { session, body: Body::Refused(Reject::Revoked) });
             return;
         }
         if self.is_irreplaceable(id) || self.is_rolling_back() {
@@ -364,7 +369,7 @@ impl Coordinator {
         } else if let Some(session) = worker.session {
             (worker.heard, worker.step, worker.stepped) = (Some(now), next.step, now);
             let clients = self.hosts.clients_of(id);
-            out.push(Effect::Send { session, body: self.welcome(next, clients) });
+            out.push(Effect::Send { session, body: self.welcome(Some(id), next, clients) });
         }
         match self.phase {
             Phase::Gathering => self.start_if_ready(now, out),
@@ -377,7 +382,7 @@ impl Coordinator {
         }
     }
 
-    fn open_round_if_none(&mut self, now: Time, out: &mut Vec<Effect>) {
+    pub(super) fn open_round_if_none(&mut self, now: Time, out: &mut Vec<Effect>) {
         if self.rounds.as_ref().is_some_and(|rounds| rounds.is_none_open()) {
             self.open_round(now, out);
         }
@@ -412,6 +417,7 @@ impl Coordinator {
             return;
         }
         self.retire_from_round(self.now, out);
+        self.ask_arrivals(out);
         let members = self.members();
         let Some(rounds) = &mut self.rounds else { return };
         if let Some((step, tasks)) = rounds.deal_anew(&self.hosts, &members) {

@@ -3,12 +3,14 @@
 mod averaging;
 mod checkpoints;
 mod closing;
+mod combiner;
 mod departures;
 mod ending;
 mod event;
 mod explain;
 mod federation;
 mod flushes;
+mod guard;
 mod members;
 mod posts;
 mod process_group;
@@ -19,6 +21,8 @@ mod rounds;
 mod stages;
 mod start;
 mod status;
+mod study;
+mod validation;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,21 +38,27 @@ use windlass_common::wire::{
 
 pub use averaging::ROLLBACK_WITHIN_S;
 pub use checkpoints::{AGAIN_AFTER_S, Complete, INTERVAL_PER_COST, RunState, TAKEN_WITHIN_S};
+pub use combiner::{GlobalModel, Readiness};
 pub use event::{Effect, Event};
 pub use replica_placement::{Copy, PLACED_AGAIN_S, SEATED_WITHIN_S};
+pub use study::RESIDUALS_AWAITED_S;
 pub use windlass_common::records::Placed;
 
 use crate::coordinator::averaging::Averaging;
 use crate::coordinator::checkpoints::Checkpoints;
 use crate::coordinator::closing::Closing;
+use crate::coordinator::combiner::Upstream;
 use crate::coordinator::federation::Federation;
 use crate::coordinator::flushes::Flushes;
+use crate::coordinator::guard::Guard;
 use crate::coordinator::members::Worker;
 use crate::coordinator::posts::Posts;
 use crate::coordinator::progress::Progress;
 use crate::coordinator::rounds::Rounds;
 use crate::coordinator::stages::Stages;
 use crate::coordinator::status::ShardReports;
+use crate::coordinator::study::Study;
+use crate::coordinator::validation::Validations;
 use crate::rules::{self, Rejoin};
 use crate::shard::ShardState;
 use crate::{SessionId, Time};
@@ -107,6 +117,10 @@ pub struct Coordinator {
     closing: Closing,
     rounds: Option<Rounds>,
     federation: Federation,
+    guard: Guard,
+    validations: Validations,
+    study: Study,
+    upstream: Upstream,
     progress: Progress,
     shard_reports: ShardReports,
     checkpoints: Checkpoints,
@@ -231,7 +245,9 @@ impl Coordinator {
     }
 
     fn in_lineage(plan: Plan, run: RunId, lineage: Lineage, restore: Option<Restore>, now: Time) -> Self {
-        let state = restore.as_ref().map(|r| r.state.clone()).unwrap_or_default();
+        let mut state = restore.as_ref().map(|r| r.state.clone()).unwrap_or_default();
+        // A study that has ended continues if it has been given more rounds.
+        state.concluded &= plan.study_rounds() <= state.study_rounds;
         let rounds = match &plan.mode {
             Mode::Fedavg(fedavg) => Some(Rounds::new(&plan, fedavg, state.rounds, state.concluded)),
             _ => None,
@@ -267,6 +283,10 @@ impl Coordinator {
             closing: Closing::new(&plan, state.open),
             rounds,
             federation: Federation::default(),
+            guard: Guard::default(),
+            validations: Validations::new(),
+            study: Study::new(plan.study.is_some() && state.concluded),
+            upstream: Upstream::default(),
             progress: Progress::from(state.examples, state.steps),
             shard_reports: ShardReports::default(),
             stages: Stages::new(&plan, restore.as_ref().map_or(Stage(0), |restore| restore.stage)),
@@ -330,6 +350,9 @@ impl Coordinator {
                 | Event::Report { report: Report::Arrived { .. } | Report::Records(_), .. }
         );
         match event {
+            Event::Roster(sites) => self.roster_changed(now, sites, out),
+            Event::Pooled { sites } => self.federation.awaited_max = Some(sites),
+            Event::Install(model) => self.install(now, &model, out),
             Event::Asked { session, number, question } => self.asked(session, number, question, out),
             Event::ServerJoined { session, server, address, copies } => {
                 self.server_joined(session, server, (address, copies), out)
@@ -389,11 +412,14 @@ impl Coordinator {
             Report::Settled { worker, incarnation, void } => {
                 self.settled(now, shard, (worker, incarnation), void, out)
             }
-            Report::Arrived { entry, incarnation, step } => {
+            Report::Arrived { entry, incarnation, step, squares } => {
                 // If a worker makes its pushes again, those of an earlier incarnation are void by now.
                 let is_void = self.rejoin == Rejoin::Redo && self.incarnation(entry.worker) != incarnation;
                 if !is_void {
-                    let is_complete = self.closing.arrived(shard, entry, step);
+                    if self.plan.mode.local().is_some() {
+                        self.guard.arrived(shard, entry, squares);
+                    }
+                    let is_complete = self.closing.arrived(shard, entry, step) && self.admits(entry, out);
                     if let Some(rounds) = &mut self.rounds {
                         rounds.heard(now);
                         if is_complete {
@@ -404,7 +430,10 @@ impl Coordinator {
                     self.close_if_due(now, out);
                 }
             }
-            Report::Records(records) => self.progress.records(shard, &records),
+            Report::Records(records) => {
+                self.progress.records(shard, &records);
+                self.guard_records(shard, &records, out);
+            }
             Report::Paused { checkpoint, next } => self.paused(shard, checkpoint, next, out),
             Report::Taken { checkpoint } => self.taken(shard, checkpoint),
             Report::Kept { checkpoint, part } => self.kept(now, shard, checkpoint, part, out),
@@ -434,6 +463,9 @@ impl Coordinator {
         if self.rounds.is_none() || self.stages.stage.is_idle() || self.stop_if_exhausted(out) {
             return;
         }
+        if self.awaits_upstream() || self.awaits_checkpoint(now, out) {
+            return;
+        }
         let members = self.members();
         let retired = self.retired();
         let Some(rounds) = &mut self.rounds else { return };
@@ -450,11 +482,12 @@ impl Coordinator {
     fn close_if_due(&mut self, now: Time, out: &mut Vec<Effect>) {
         let cohort = match &self.rounds {
             Some(rounds) => rounds.verdict(now, |id| self.workers.get(&id).is_none_or(|w| !w.is_active())),
-            // The shards have been told that the training is over.
-            None if self.all_done => None,
+            // The shards have been told that the training is over, or are about to be.
+            None if self.all_done || self.study.is_concluded => None,
             None => self.closing.verdict(|| !self.ready().is_empty()),
         };
-        if let Some(cohort) = cohort.and_then(|cohort| self.unless_waiting(now, cohort)) {
+        let cohort = cohort.and_then(|cohort| self.unless_waiting(now, cohort));
+        if let Some(cohort) = cohort.and_then(|cohort| self.without_outliers(cohort, out)) {
             self.close(now, cohort, out);
         }
     }
@@ -470,15 +503,21 @@ impl Coordinator {
 
     fn close(&mut self, now: Time, cohort: Vec<Entry>, out: &mut Vec<Effect>) {
         let (step, ready) = (self.closing.open(), self.ready());
+        let has_reached_target = self.summarize_validations(out);
         self.closing.close(&cohort, &ready);
         if let Some(rounds) = &mut self.rounds {
             rounds.close();
+            if has_reached_target {
+                self.conclude_study();
+            }
         }
-        let is_abandoned = cohort.is_empty();
         out.push(Effect::Closed { step, cohort: cohort.clone() });
-        self.to_all_shards(&Order::Close { step, cohort }, out);
+        self.to_all_shards(&Order::Close { step, cohort: cohort.clone() }, out);
         self.open_round(now, out);
-        self.check_divergence(is_abandoned, out);
+        self.guard_closed(&cohort, out);
+        if self.rounds.is_none() {
+            self.advance_study(now, out);
+        }
     }
 
     fn dropped(
@@ -542,12 +581,12 @@ impl Coordinator {
     }
 
     fn welcome_observer(&self, session: SessionId, out: &mut Vec<Effect>) {
-        out.push(Effect::Send { session, body: self.welcome(Resume::default(), Vec::new()) });
+        out.push(Effect::Send { session, body: self.welcome(None, Resume::default(), Vec::new()) });
         // The run may be over before the next status is sent.
         out.push(Effect::Send { session, body: Body::Status(Box::new(self.status())) });
     }
 
-    fn welcome(&self, next: Resume, clients: Vec<ClientId>) -> Body {
+    fn welcome(&self, worker: Option<WorkerId>, next: Resume, clients: Vec<ClientId>) -> Body {
         Body::Welcome(Welcome {
             plan: self.plan.to_text(),
             plan_hash: self.plan.hash(),
@@ -558,6 +597,7 @@ impl Coordinator {
             checkpoints: String::new(),
             begins: self.begins(),
             stage: self.stages.info(),
+            validates_only: worker.is_some_and(|id| self.study.is_validator(id)),
         })
     }
 
@@ -597,7 +637,9 @@ impl Coordinator {
             (missing, None) => missing,
         };
         let deadline = self.plan.cluster.join_deadline_s;
-        if now >= self.began.plus_seconds(deadline) {
+        if self.plan.study.is_some() {
+            self.start_study_if_due(now, out);
+        } else if now >= self.began.plus_seconds(deadline) {
             if self.has_quorum_of(|_, worker| worker.is_ready()) {
                 self.loading_since = Some(now);
                 return self.start_if_ready(now, out);
@@ -609,7 +651,7 @@ impl Coordinator {
             self.fail(reason, out);
             return;
         }
-        if now.seconds_since(self.told) >= NOT_YET_NOTICE_S {
+        if self.phase == Phase::Gathering && now.seconds_since(self.told) >= NOT_YET_NOTICE_S {
             self.told = now;
             // Where there are standbys, servers are welcomed when it is written down which shards they have.
             let waits = self.plan.cluster.replicas > 0 && !self.is_placed();

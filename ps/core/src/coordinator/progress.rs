@@ -54,7 +54,7 @@ impl Progress {
             self.pushes += 1;
             let clock = match record.outcome {
                 Outcome::Late { step } => step,
-                Outcome::Applied { .. } | Outcome::Void => record.step.next(),
+                Outcome::Applied { .. } | Outcome::Void | Outcome::Rejected => record.step.next(),
             };
             self.clocks.insert(record.worker, clock);
             self.examples = self.examples.max(record.examples_applied);
@@ -109,6 +109,8 @@ impl Progress {
             examples_target: if plan.is_open() { Examples(0) } else { plan.examples_target() },
             rounds,
             rounds_target: match plan.goal() {
+                _ if plan.is_combiner() => 0,
+                _ if let Some(steps) = plan.study.and_then(|study| study.steps) => steps,
                 Goal::Rounds(total) if !plan.is_open() => total,
                 Goal::Rounds(_) | Goal::Examples(_) => 0,
             },
@@ -116,6 +118,7 @@ impl Progress {
             pushes: self.pushes,
             loss: self.loss.filter(|loss| loss.is_finite()),
             metrics: Vec::new(),
+            sites: Vec::new(),
             first_applied_us: self.first_applied_us,
             meter: Meter {
                 payload_up: sum(|m| m.payload_up),

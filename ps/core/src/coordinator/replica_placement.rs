@@ -116,7 +116,7 @@ impl Coordinator {
         }
         if self.is_placed() && self.drained.contains(&server) {
             self.servers.insert(server, Server { session, address, copies });
-            out.push(Effect::Send { session, body: self.welcome(Resume::default(), Vec::new()) });
+            out.push(Effect::Send { session, body: self.welcome(None, Resume::default(), Vec::new()) });
             return;
         }
         if self.is_placed() {
@@ -126,7 +126,7 @@ impl Coordinator {
         }
         self.servers.insert(server, Server { session, address, copies });
         if self.plan.cluster.replicas == 0 {
-            out.push(Effect::Send { session, body: self.welcome(Resume::default(), Vec::new()) });
+            out.push(Effect::Send { session, body: self.welcome(None, Resume::default(), Vec::new()) });
         }
         self.place_if_possible(self.now, out);
     }
@@ -240,7 +240,7 @@ impl Coordinator {
         if self.plan.cluster.replicas > 0 {
             let sessions = self.servers.values().map(|server| server.session);
             out.extend(sessions.map(|session| {
-                let body = self.welcome(Resume::default(), Vec::new());
+                let body = self.welcome(None, Resume::default(), Vec::new());
                 Effect::Send { session, body }
             }));
         }

@@ -288,6 +288,27 @@ impl Rounds {
         }
     }
 
+    /// Adds these workers' own clients to the open round. Returns its tasks if they have changed.
+    pub(crate) fn ask_also(&mut self, workers: &[WorkerId]) -> Option<(Step, Vec<Task>)> {
+        let open = self.open.as_mut()?;
+        let asked = open.tasks.len();
+        for &worker in workers {
+            let task = Task { client: ClientId(worker.0), worker };
+            if let Err(place) = open.tasks.binary_search(&task) {
+                open.tasks.insert(place, task);
+                open.dropped.remove(&task.client);
+                open.away.remove(&task.client);
+            }
+        }
+        open.count_missing();
+        (open.tasks.len() > asked).then(|| (Step(self.closed), open.tasks.clone()))
+    }
+
+    /// Drops the open round, and makes this one the next.
+    pub(crate) fn skip_to(&mut self, step: Step) {
+        (self.open, self.closed) = (None, step.0);
+    }
+
     /// Stops the time of the open round. It starts again from zero with [`Self::heard`].
     pub(crate) fn suspend_deadline(&mut self) {
         self.open.iter_mut().for_each(|open| open.deadline = None);

@@ -61,6 +61,10 @@ impl Coordinator {
                 }
                 worker.publishing = Some(Publishing { request, upload, has_state, counts, flush: None });
             }
+            Question::Validated { round, examples, metrics } => {
+                self.validated(id, round, (examples, metrics), out);
+                self.answer(id, request, Ok(Answer::Recorded), out);
+            }
             Question::DefineModel(variables) => self.define_model((id, request), variables, out),
             Question::Barrier { stage, .. } if stage > self.stages.stage => {
                 let current = self.stages.stage.training();
@@ -131,6 +135,7 @@ impl Coordinator {
             self.enter_next_stage_if_due(now, out);
         }
         self.release_barriers(out);
+        self.advance_study(now, out);
         if self.averaging.is_some() {
             self.checkpoint_if_due(now, out);
             self.drop_passed_restart_point(out);
@@ -143,7 +148,9 @@ impl Coordinator {
         // Where all sites are asked, one that is away keeps its task, so that it can join the open round.
         let asks_all =
             matches!(&self.plan.mode, Mode::Fedavg(fedavg) if fedavg.asked == self.plan.clients.count);
-        let redraws = self.plan.is_open() && !(self.plan.is_federation() && asks_all);
+        // A study asks only the sites that are present, and adds those that arrive.
+        let redraws =
+            self.plan.study.is_some() || (self.plan.is_open() && !(self.plan.is_federation() && asks_all));
         let is_retired = |id: WorkerId, worker: &Worker| {
             let has_finished = worker.finished.is_some_and(|flush| self.flushes.is_done(flush));
             // In an open-ended run no other worker takes over the client of one that is away.

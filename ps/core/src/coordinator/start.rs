@@ -49,6 +49,9 @@ impl Coordinator {
     /// Starts training if it can start. A worker that is lost while the others load does not delay the start: it is
     /// treated like one that is lost during training.
     pub(super) fn start_if_ready(&mut self, now: Time, out: &mut Vec<Effect>) {
+        if self.plan.study.is_some() {
+            return self.start_study_if_due(now, out);
+        }
         let needed = if self.loading_since.is_some() { 1 } else { self.workers_to_begin() };
         if self.workers.values().filter(|w| w.is_ready()).count() < needed {
             return;
@@ -57,6 +60,10 @@ impl Coordinator {
             self.loading_since.get_or_insert(now);
             return;
         }
+        self.start(now, out);
+    }
+
+    pub(super) fn start(&mut self, now: Time, out: &mut Vec<Effect>) {
         self.loading_since = None;
         self.phase = Phase::Training;
         self.closing.begin(&self.ready());
@@ -67,7 +74,9 @@ impl Coordinator {
             self.admit(&moved, out);
             self.tell_hosts(&moved, None, out);
         }
-        self.to_all_shards(&Order::Start, out);
+        if !self.awaits_upstream() {
+            self.to_all_shards(&Order::Start, out);
+        }
         self.open_round(now, out);
         // In a run that goes on again, they may have said so before.
         self.conclude_if_all_done(out);

@@ -113,7 +113,8 @@ impl Coordinator {
             packet_loss: w.traffic.map(|traffic| traffic.packet_loss),
             clients: clients.get(worker.index()).map_or(0, |its| its.len() as u32),
         });
-        let rounds = self.rounds.as_ref().map_or(0, Rounds::closed);
+        let buffers = if self.plan.study.is_some() { self.closing.open().0 } else { 0 };
+        let rounds = self.rounds.as_ref().map_or(buffers, Rounds::closed);
         let mut metrics = BTreeMap::<&String, Vec<f64>>::new();
         for (name, value) in self.workers.values().flat_map(|worker| &worker.metrics) {
             metrics.entry(name).or_default().push(*value);
@@ -122,6 +123,7 @@ impl Coordinator {
         let mut status = Status {
             metrics: metrics.into_iter().map(|(name, values)| (name.clone(), mean(values))).collect(),
             workers: workers.collect(),
+            sites: self.site_statuses(),
             shards: self.shard_reports.shards(now),
             blocked: self.shard_reports.blocked(now),
             checkpoints: self.checkpoints.status.clone(),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use windlass_common::ids::{Step, WorkerId};
 use windlass_common::kernels::reduce::{Contribution, Scaled};
-use windlass_common::plan::{Stale, Weights};
+use windlass_common::plan::{Aggregate, Stale, Weights};
 use windlass_common::wire::{Entry, Outcome, Record};
 
 use super::{Effect, Held, Reply, Shard};
@@ -46,6 +46,7 @@ impl<B: PushedGradient> Shard<B> {
         let rate = first.unwrap_or_else(|| self.rate());
         match mean {
             Some(mean) => self.store.apply(Combined::Mean(&[Contribution { values: mean, count: 1 }]), rate),
+            None if self.is_combiner => self.export_mean(&members, out),
             None => self.combine(&members, rate),
         }
         self.made.examples.0 += members.values().map(|h| h.push.work).sum::<u64>();
@@ -101,13 +102,36 @@ impl<B: PushedGradient> Shard<B> {
                     .collect();
                 self.store.apply(Combined::Sum(&pushes, size as f32), rate);
             }
-            Apply::Round { weights } => {
-                let pushes: Vec<_> = members.values().map(|h| h.contribution(weights)).collect();
-                self.store.apply(Combined::Mean(&pushes), rate);
+            Apply::Round { .. } => {
+                let pushes: Vec<_> = members.values().map(|h| self.weighted(h)).collect();
+                let combined = match self.aggregation.rule {
+                    Aggregate::Mean => Combined::Mean(&pushes),
+                    Aggregate::Median => Combined::Trimmed(&pushes, usize::MAX),
+                    Aggregate::Trimmed(count) => Combined::Trimmed(&pushes, count as usize),
+                };
+                self.store.apply(combined, rate);
             }
             Apply::HoldAll | Apply::Hold { .. } | Apply::Immediate { .. } | Apply::Mix { .. } => {
                 let pushes: Vec<_> = members.values().map(|h| h.contribution(Weights::Examples)).collect();
                 self.store.apply(Combined::Mean(&pushes), rate);
+            }
+        }
+    }
+
+    /// A client's push with its weight in the mean of a round.
+    pub(super) fn weighted<'a>(&self, held: &'a Held<B>) -> Contribution<'a> {
+        let weights = if let Apply::Round { weights } = self.apply { weights } else { Weights::Examples };
+        let Contribution { values, count } = held.contribution(weights);
+        Contribution { values, count: count.min(self.aggregation.weight_max.map_or(count, u64::from)) }
+    }
+
+    /// Settles a held push that the coordinator has rejected. Its worker may have left since.
+    pub(super) fn reject(&mut self, now: Time, entry: Entry, out: &mut Vec<Effect>) {
+        if let Some(push) = self.held.remove(&entry) {
+            let clock = self.clock_after(&push);
+            self.settle(now, &push, entry.worker, Outcome::Rejected, clock, out);
+            if let Apply::Buffer { .. } = self.apply {
+                self.release_parked(now, out);
             }
         }
     }

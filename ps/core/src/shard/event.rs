@@ -124,6 +124,13 @@ pub enum ResidualsPart {
 /// What a shard asks for.
 #[derive(Debug)]
 pub enum Effect {
+    /// Pass this to the program that hosts the study.
+    Export {
+        /// What it is.
+        what: super::Exported,
+        /// The shard's slices, end to end.
+        pieces: Vec<SliceValues>,
+    },
     /// Send an answer to a worker or an observer.
     Reply {
         /// The stream that it goes to.

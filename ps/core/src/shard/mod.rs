@@ -7,6 +7,7 @@ mod calls;
 mod collect_residuals;
 mod cut;
 mod event;
+mod exports;
 mod orders;
 mod publications;
 mod pull;
@@ -26,7 +27,7 @@ use windlass_common::ids::{
     GroupId, Incarnation, Lineage, MembershipVersion, RunId, ShardId, Stage, Step, Version, WorkerId,
 };
 use windlass_common::kernels::reduce::Contribution;
-use windlass_common::plan::{Goal, Membership, Plan, PlanError, Weights};
+use windlass_common::plan::{Aggregation, Goal, Membership, Plan, PlanError, Weights};
 use windlass_common::schedule::Schedule;
 use windlass_common::wire::{Entry, LoggedPush, Pull, Push, Reject, Task};
 
@@ -40,6 +41,7 @@ pub use cut::{Image, ShardState};
 pub use event::{
     Effect, Event, Reply, Request, ResidualsPart, ResidualsSent, ScriptRequest, ScriptRequestKind,
 };
+pub use exports::Exported;
 use publications::Publications;
 pub use publications::{ScriptState, Upload};
 use replication_log::ReplicationLog;
@@ -80,6 +82,9 @@ pub struct Shard<B> {
     is_own_client: bool,
     /// Whether pushes in a buffer count by their examples.
     by_work: bool,
+    aggregation: Aggregation,
+    /// Whether the mean of a round is exported instead of applied.
+    is_combiner: bool,
     schedule: Schedule,
     goal: Goal,
     store: Store,
@@ -223,6 +228,8 @@ impl<B: PushedGradient> Shard<B> {
             by_client: plan.mode.local().is_some(),
             is_own_client: plan.mode.local().is_none() || plan.has_own_clients(),
             by_work: plan.training.interval.is_some(),
+            aggregation: plan.aggregation,
+            is_combiner: plan.is_combiner(),
             schedule: plan.schedule.clone(),
             goal: plan.goal(),
             store,

@@ -108,6 +108,9 @@ impl<B: PushedGradient> Shard<B> {
                     self.close(now, &cohort, out);
                 }
             }
+            Order::Reject { entry } => self.reject(now, entry, out),
+            Order::Export => self.export_model(out),
+            Order::Install { step, slices, state } => self.install(now, step, (slices, &state), out),
             Order::Conclude => {
                 self.concluded = true;
                 // No further push comes that could complete their step.

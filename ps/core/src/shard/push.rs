@@ -96,6 +96,12 @@ impl<B: PushedGradient> Shard<B> {
                 if based.version != base {
                     return Err(Reject::OtherBase { given: based.version.0, found: base.0 });
                 }
+                if !self.squares(&held).is_finite() {
+                    // Shards mix independently, so the others may apply their finite parts.
+                    self.take(worker, client, sequence, step.next());
+                    self.settle(now, &held, worker, Outcome::Rejected, step.next(), out);
+                    return Ok(());
+                }
                 let share = rules::scaled_rate(scaling, self.rate(), newest.0 - base.0);
                 self.store.mix(based, held.values(), share);
                 self.take(worker, client, sequence, step.next());
@@ -157,11 +163,13 @@ impl<B: PushedGradient> Shard<B> {
         if step > open {
             return Err(Reject::StepNotOpen { open, found: step });
         }
-        if self.is_finished() && step == open {
+        let is_round = matches!(self.apply, Apply::Round { .. });
+        // A study may end while a round is open.
+        let is_late = step < open || (is_round && self.concluded);
+        if self.is_finished() && !is_late {
             return Err(Reject::Ended);
         }
-        let is_round = matches!(self.apply, Apply::Round { .. });
-        if step == open && is_round && !self.is_asked(client, worker) {
+        if !is_late && is_round && !self.is_asked(client, worker) {
             return Err(Reject::NotInCohort { client, worker, step });
         }
         if step == open && self.has_pushed_for(client, worker) {
@@ -172,17 +180,17 @@ impl<B: PushedGradient> Shard<B> {
         }
         // In a round a worker pushes for each of its clients.
         self.take(worker, client, sequence, if is_round { step } else { step.next() });
-        if step < open {
+        if is_late {
             self.settle(now, &held, worker, Outcome::Late { step: open }, open, out);
             return Ok(());
         }
         let entry = Entry { client, worker, sequence };
-        let incarnation = held.incarnation;
+        let (incarnation, squares) = (held.incarnation, self.squares(&held));
         out.push(Effect::Reply { session: held.session, reply: Reply::Held { sequence, step } });
         self.held.insert(entry, held);
         // With `HoldAll` the members are known, and this shard closes the step by itself.
         if self.apply != Apply::HoldAll {
-            out.push(Effect::Report(Report::Arrived { entry, incarnation, step }));
+            out.push(Effect::Report(Report::Arrived { entry, incarnation, step, squares }));
         } else if self.held.len() >= self.ledger.training_count() {
             self.close_if_all_have_pushed(now, out);
         }
@@ -220,11 +228,16 @@ impl<B: PushedGradient> Shard<B> {
             return Ok(());
         }
         let entry = Entry { client, worker, sequence };
-        let incarnation = held.incarnation;
+        let (incarnation, squares) = (held.incarnation, self.squares(&held));
         out.push(Effect::Reply { session: held.session, reply: Reply::Held { sequence, step } });
         self.held.insert(entry, held);
-        out.push(Effect::Report(Report::Arrived { entry, incarnation, step: self.open }));
+        out.push(Effect::Report(Report::Arrived { entry, incarnation, step: self.open, squares }));
         Ok(())
+    }
+
+    /// This shard's part of the squared norm of a federated update, or 0 in other modes.
+    fn squares(&self, held: &Held<B>) -> f64 {
+        if self.by_client { self.store.squares(held.values()) } else { 0.0 }
     }
 
     /// Whether a worker may push for this client in the open round. With elastic membership clients may be

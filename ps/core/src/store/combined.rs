@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use windlass_common::kernels::compensate::compensate;
 use windlass_common::kernels::reduce::{self, Contribution, Scaled};
+use windlass_common::kernels::robust::trimmed_mean;
 
 use super::{GradientSource, Snapshot};
 
@@ -12,6 +13,8 @@ use super::{GradientSource, Snapshot};
 pub enum Combined<'a> {
     /// Their mean, weighted by counts.
     Mean(&'a [Contribution<'a>]),
+    /// Their unweighted mean, without this many of the largest and smallest elements of each coordinate.
+    Trimmed(&'a [Contribution<'a>], usize),
     /// Their sum, each times its scale, divided by this number.
     Sum(&'a [Scaled<'a>], f32),
     /// One push, corrected for what has changed since the values that it was computed on.
@@ -48,6 +51,10 @@ impl Combined<'_> {
             Self::Mean(pushes) => {
                 let parts = pushes.iter().map(|g| Contribution { values: &g.values[of_shard.clone()], ..*g });
                 reduce::weighted_mean(parts, block)
+            }
+            Self::Trimmed(pushes, trim) => {
+                let parts = Vec::from_iter(pushes.iter().map(|g| &g.values[of_shard.clone()]));
+                return trimmed_mean(&parts, trim, block);
             }
             Self::Sum(pushes, divisor) => {
                 let parts = pushes.iter().map(|g| Scaled { values: &g.values[of_shard.clone()], ..*g });

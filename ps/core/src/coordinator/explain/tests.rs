@@ -143,7 +143,7 @@ impl Run {
     fn push(&mut self, worker: u32) {
         let entry = Entry { client: ClientId(worker), worker: WorkerId(worker), sequence: Sequence(0) };
         for shard in 0..SERVERS {
-            let report = Report::Arrived { entry, incarnation: Incarnation(1), step: Step(0) };
+            let report = Report::Arrived { entry, incarnation: Incarnation(1), step: Step(0), squares: 0.0 };
             self.tell(Event::Report { shard: ShardId(shard), report });
         }
     }
@@ -342,14 +342,14 @@ fn a_round_without_a_quorum_waits_for_the_lost() {
     let mut run = Run::training(plan(FIXED, fedavg(2)));
     run.kill(1);
     run.kill(2);
-    assert_eq!(run.waiting(), "", "worker 0 trains its client");
     run.push(0);
     run.live_with(3, &[0], &waits(&[0], &[1, 2]));
-    let why = "its process was ended by SIGKILL";
-    assert_eq!(run.waiting(), format!("waiting for worker 1 ({why}), worker 2 ({why}) to rejoin"));
+    let (why, waiting) =
+        ("its process was ended by SIGKILL", "too few sites are present; waiting for a quorum");
+    assert_eq!(run.waiting(), waiting);
     let sentence = format!(
-        "Worker 1 is dead ({why}). Worker 0 is waiting for it. The current round has no quorum without its \
-         clients and will be abandoned in 27 s. Restart it with the same identity."
+        "Worker 1 is dead ({why}). Worker 0 is waiting for it. Too few sites are present for a quorum. \
+         Restart it with the same identity within 28 s, or the run will fail."
     );
     assert_eq!(run.advice()[0], sentence);
     run.join(2);
@@ -358,7 +358,7 @@ fn a_round_without_a_quorum_waits_for_the_lost() {
     assert!(run.advice()[0].contains("Rounds continue without its clients."));
     run.kill(2);
     run.kill(0);
-    assert!(run.waiting().starts_with("waiting for worker 0 ("), "{}", run.waiting());
+    assert_eq!(run.waiting(), waiting);
     assert!(run.advice()[0].contains("or the run will fail"), "nobody is left to go on");
 }
 

@@ -427,6 +427,7 @@ fn scripts_do_all_that_there_is_to_tell() {
                     windlass_common::wire::Outcome::Applied { .. } => applied += 1,
                     windlass_common::wire::Outcome::Late { .. } => late += 1,
                     windlass_common::wire::Outcome::Void => void += 1,
+                    windlass_common::wire::Outcome::Rejected => panic!("every push is finite"),
                 }
             }
         }

@@ -1,0 +1,120 @@
+//! Describes which federated updates count, and how those of a round are combined.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use super::federated::{number, whole};
+use super::{BATCH_MAX, Mode, Plan, PlanError, Weights};
+
+/// The settings that protect a model from faulty clients.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Aggregation {
+    /// How the updates of a round are combined.
+    pub rule: Aggregate,
+    /// An update is rejected if its norm exceeds this many times the median norm.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub norm_max: Option<f64>,
+    /// The most examples that an update counts for in the mean.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub weight_max: Option<u32>,
+}
+
+/// A rule that combines the updates of a round. The robust ones are unweighted and coordinate-wise (Yin et al. 2018,
+/// "Byzantine-Robust Distributed Learning", definitions 1 and 2).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum Aggregate {
+    /// The weighted mean.
+    #[default]
+    Mean,
+    /// The median.
+    Median,
+    /// The mean without this many of the largest and of the smallest elements.
+    Trimmed(u32),
+}
+
+impl Aggregation {
+    pub(super) fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+impl Aggregate {
+    /// The fewest updates that the rule needs.
+    pub fn updates_min(self) -> u32 {
+        if let Self::Trimmed(count) = self { count.saturating_mul(2).saturating_add(1) } else { 1 }
+    }
+}
+
+impl fmt::Display for Aggregate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Mean => f.write_str("mean"),
+            Self::Median => f.write_str("median"),
+            Self::Trimmed(count) => write!(f, "trimmed:{count}"),
+        }
+    }
+}
+
+impl FromStr for Aggregate {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match (text, text.strip_prefix("trimmed:").map(str::parse)) {
+            ("mean", _) => Ok(Self::Mean),
+            ("median", _) => Ok(Self::Median),
+            (_, Some(Ok(count @ 1..))) => Ok(Self::Trimmed(count)),
+            _ => Err(format!(
+                "invalid rule `{text}`; hint: use mean, median, or trimmed:K with K of at least 1"
+            )),
+        }
+    }
+}
+
+impl TryFrom<String> for Aggregate {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+    }
+}
+
+impl From<Aggregate> for String {
+    fn from(rule: Aggregate) -> Self {
+        rule.to_string()
+    }
+}
+
+impl Plan {
+    pub(super) fn check_aggregation(&self) -> Result<(), PlanError> {
+        let Aggregation { rule, norm_max, weight_max } = self.aggregation;
+        if let Some(factor) = norm_max {
+            number("--norm-max", factor, 1.0..=1e30)?;
+            if self.study.is_none() {
+                return PlanError::range("--norm-max", factor, "only `windlass serve` limits the norm");
+            }
+        }
+        let fedavg = if let Mode::Fedavg(fedavg) = &self.mode { Some(fedavg) } else { None };
+        if let Some(examples) = weight_max {
+            whole("--weight-max", examples.into(), 1, BATCH_MAX.into())?;
+            if rule != Aggregate::Mean || fedavg.is_none_or(|fedavg| fedavg.weights != Weights::Examples) {
+                let hint = "it only applies to fedavg with a mean that is weighted by examples";
+                return PlanError::range("--weight-max", examples, hint);
+            }
+        }
+        let quorum = match (fedavg, self.study) {
+            _ if rule == Aggregate::Mean => return Ok(()),
+            (None, _) => return PlanError::range("--aggregate", rule, "it requires `--mode fedavg`"),
+            (Some(fedavg), None) => fedavg.quorum,
+            (Some(_), Some(study)) => study.quorum.unwrap_or(self.cluster.workers),
+        };
+        if quorum < rule.updates_min() {
+            let hint = format!("it needs a quorum of at least {}, not {quorum}", rule.updates_min());
+            return PlanError::range("--aggregate", rule, hint);
+        }
+        Ok(())
+    }
+}

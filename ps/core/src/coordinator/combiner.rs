@@ -1,0 +1,91 @@
+//! Makes the rounds of a combiner follow those of the server above it.
+
+use windlass_common::ids::{ShardId, Step};
+use windlass_common::slice_map::SliceMap;
+use windlass_common::wire::{Order, Phase};
+
+use super::rounds::Rounds;
+use super::{Coordinator, Effect};
+use crate::Time;
+
+/// Whether a combiner can contribute to the rounds above it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Readiness {
+    /// It lacks a quorum of its own sites.
+    #[default]
+    Waiting,
+    /// It can complete a round.
+    Ready,
+    /// Its sites have run out of epochs.
+    Finished,
+}
+
+/// A model from the server above.
+#[derive(Clone, Debug, PartialEq)]
+pub struct GlobalModel {
+    /// The round to train it in; `None` if it is the final model.
+    pub round: Option<Step>,
+    /// All variables, end to end.
+    pub parameters: Vec<f32>,
+    /// The opaque state that scripts fetch with the parameters.
+    pub state: Vec<u8>,
+}
+
+/// What a combiner has told and been told by the server above.
+#[derive(Debug, Default)]
+pub(super) struct Upstream {
+    readiness: Readiness,
+    /// The round whose model the shards have.
+    installed: Option<Step>,
+}
+
+impl Coordinator {
+    /// Whether this is a combiner that lacks the model for its next round.
+    pub(super) fn awaits_upstream(&self) -> bool {
+        self.plan.is_combiner() && self.upstream.installed != Some(self.closing.open())
+    }
+
+    pub(super) fn report_readiness(&mut self, out: &mut Vec<Effect>) {
+        if !self.are_finishes_flushed() {
+            // A site that has just finished would count as missing.
+            return;
+        }
+        let readiness = match (self.is_study_exhausted(), self.lacks_quorum()) {
+            (true, _) => Readiness::Finished,
+            (false, true) => Readiness::Waiting,
+            (false, false) => Readiness::Ready,
+        };
+        if std::mem::replace(&mut self.upstream.readiness, readiness) != readiness {
+            out.push(Effect::Readiness(readiness));
+        }
+    }
+
+    /// Gives the shards a global model, and opens its round. A round that is still open is dropped.
+    pub(super) fn install(&mut self, now: Time, model: &GlobalModel, out: &mut Vec<Effect>) {
+        // The final model must not share its number with one that the sites have validated.
+        let unused = if self.awaits_upstream() { self.closing.open() } else { self.closing.open().next() };
+        let step = model.round.unwrap_or(unused);
+        let is_installed = self.upstream.installed == Some(step);
+        if self.phase != Phase::Training || self.all_done || is_installed || step < self.closing.open() {
+            return;
+        }
+        let (Ok(layout), Ok(placement)) = (self.plan.layout(), self.plan.placement()) else { return };
+        let slices = SliceMap::new(&layout, &placement);
+        for shard in (0..placement.shards()).map(ShardId) {
+            let parts = slices.of(shard.index()).iter();
+            let parts = parts.map(|slice| model.parameters[slice.flat.clone()].to_vec()).collect();
+            let order = Order::Install { step, slices: parts, state: model.state.clone() };
+            out.push(Effect::Order { shard, order });
+        }
+        self.rounds.iter_mut().for_each(|rounds| Rounds::skip_to(rounds, step));
+        self.closing.skip_to(step);
+        self.guard.retain(|_| false);
+        if self.upstream.installed.replace(step).is_none() {
+            self.to_all_shards(&Order::Start, out);
+        }
+        match model.round {
+            Some(_) => self.open_round(now, out),
+            None => self.end_training(out),
+        }
+    }
+}

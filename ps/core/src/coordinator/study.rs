@@ -1,0 +1,204 @@
+//! Decides when a study starts, which sites its rounds ask, and when it ends.
+//!
+//! A study never gives up waiting for its sites, and they never wait for each other outside a round. It opens a round
+//! only once the previous one is in a checkpoint, so a restart of the server costs no site an epoch. Likewise it gives
+//! out the final model only once its end is in a checkpoint, because a site that has left does not return.
+
+use std::collections::BTreeMap;
+
+use windlass_common::ids::WorkerId;
+use windlass_common::wire::{Order, Phase, Reject, Site, SiteKind, SiteStatus};
+
+use super::members::Worker;
+use super::rounds::Rounds;
+use super::{Coordinator, Effect};
+use crate::Time;
+
+/// A study waits only this many seconds for a checkpoint that needs its sites' residuals. A site sends them with its
+/// next request, which may follow a long epoch, or need the next round to be open.
+pub const RESIDUALS_AWAITED_S: u64 = 5;
+
+/// The roster of a study, and the progress of its start and its end.
+#[derive(Debug)]
+pub(super) struct Study {
+    sites: BTreeMap<WorkerId, Site>,
+    /// Since when a quorum has been waiting for the other sites.
+    quorum_since: Option<Time>,
+    /// Whether no further step closes, although the shards may not know that yet.
+    pub(super) is_concluded: bool,
+}
+
+impl Study {
+    pub(super) fn new(is_concluded: bool) -> Self {
+        Self { sites: BTreeMap::new(), quorum_since: None, is_concluded }
+    }
+
+    pub(super) fn is_validator(&self, id: WorkerId) -> bool {
+        self.sites.get(&id).is_some_and(|site| site.kind == SiteKind::Validator)
+    }
+
+    pub(super) fn is_revoked(&self, id: WorkerId) -> bool {
+        self.sites.get(&id).is_some_and(|site| site.is_revoked)
+    }
+
+    /// Whether a site's updates count.
+    pub(super) fn trains(&self, id: WorkerId) -> bool {
+        !self.is_validator(id) && !self.is_revoked(id)
+    }
+}
+
+impl Coordinator {
+    pub(super) fn roster_changed(&mut self, now: Time, sites: Vec<Site>, out: &mut Vec<Effect>) {
+        out.push(Effect::Sites(sites.clone()));
+        self.study.sites = sites.into_iter().map(|site| (site.worker, site)).collect();
+        let revoked = self.workers.iter().filter(|(id, w)| self.study.is_revoked(**id) && w.is_active());
+        for id in Vec::from_iter(revoked.map(|(&id, _)| id)) {
+            self.refuse(id, Reject::Revoked, out);
+            self.withdraw(now, id, "it was revoked", out);
+        }
+        if self.phase == Phase::Training {
+            // The quorum may be smaller now.
+            self.close_if_due(now, out);
+        }
+    }
+
+    /// The number of sites that the study was planned with, less those that were revoked.
+    fn planned_sites(&self) -> usize {
+        let revoked = self.study.sites.values().filter(|s| s.is_revoked && s.kind != SiteKind::Validator);
+        (self.plan.cluster.workers as usize).saturating_sub(revoked.count())
+    }
+
+    /// The number of direct members that train. Until the planned sites have enrolled, it includes them.
+    pub(super) fn study_members(&self) -> usize {
+        self.study.sites.keys().filter(|id| self.study.trains(**id)).count().max(self.planned_sites())
+    }
+
+    pub(super) fn site_statuses(&self) -> Vec<SiteStatus> {
+        let status = |site: &Site| SiteStatus {
+            site: site.clone(),
+            validation: self.validations.get(&site.worker).cloned(),
+        };
+        self.study.sites.values().map(status).collect()
+    }
+
+    /// The sites that could train now.
+    pub(super) fn present_sites(&self) -> usize {
+        self.workers.iter().filter(|(id, w)| w.is_ready() && !w.is_loading && self.study.trains(**id)).count()
+    }
+
+    /// The number of sites that the start waits for, and for how many seconds once a quorum is present.
+    pub(super) fn awaited_sites(&self) -> (usize, u64) {
+        let cluster = &self.plan.cluster;
+        let (count, timeout) = match &self.restore {
+            Some(restore) if restore.state.open.0 > 0 => (
+                restore.members.iter().filter(|id| self.study.trains(**id)).count(),
+                cluster.rejoin_deadline_s,
+            ),
+            // A combiner has no checkpoint that tells which sites it had.
+            Some(_) if self.plan.is_combiner() => (self.planned_sites(), cluster.rejoin_deadline_s),
+            _ => (self.planned_sites(), cluster.join_deadline_s),
+        };
+        (count.min(self.federation.awaited_max.unwrap_or(count)), timeout)
+    }
+
+    pub(super) fn start_study_if_due(&mut self, now: Time, out: &mut Vec<Effect>) {
+        let present = self.present_sites();
+        if !self.is_placed() || (present < self.quorum() && !self.is_study_over()) {
+            self.study.quorum_since = None;
+            return;
+        }
+        let ((awaited, timeout), since) = (self.awaited_sites(), *self.study.quorum_since.get_or_insert(now));
+        if present >= awaited || now >= since.plus_seconds(timeout) {
+            self.start(now, out);
+        }
+    }
+
+    /// Whether the next round, or the end, has to wait for a checkpoint, which this begins if necessary.
+    pub(super) fn awaits_checkpoint(&mut self, now: Time, out: &mut Vec<Effect>) -> bool {
+        if self.plan.study.is_none() {
+            return false;
+        }
+        self.checkpoint_if_due(now, out);
+        let needs_residuals = self.plan.codecs.push.is_biased();
+        let is_overdue = |since: Time| needs_residuals && now >= since.plus_seconds(RESIDUALS_AWAITED_S);
+        self.checkpoints.running_since().is_some_and(|since| !is_overdue(since))
+    }
+
+    /// Adds the sites that have joined to the open round.
+    pub(super) fn ask_arrivals(&mut self, out: &mut Vec<Effect>) {
+        let present = self.workers.iter().filter(|(_, worker)| worker.member && !worker.has_finished());
+        let present = Vec::from_iter(present.map(|(&id, _)| id));
+        let rounds = self.rounds.as_mut().filter(|_| self.plan.study.is_some());
+        if let Some((step, tasks)) = rounds.and_then(|rounds| rounds.ask_also(&present)) {
+            out.push(Effect::Dealt { step, tasks: tasks.clone() });
+            self.to_all_shards(&Order::Open { step, tasks }, out);
+        }
+    }
+
+    fn has_all_steps(&self) -> bool {
+        self.plan.study_rounds().is_some_and(|rounds| self.closing.open().0 >= rounds)
+    }
+
+    fn is_study_over(&self) -> bool {
+        let is_concluded = self.study.is_concluded || self.rounds.as_ref().is_some_and(Rounds::are_over);
+        is_concluded || self.has_all_steps() || self.is_study_exhausted()
+    }
+
+    /// Whether so many scripts have run out of epochs that no further round can have a quorum.
+    pub(super) fn is_study_exhausted(&self) -> bool {
+        let finished =
+            self.workers.iter().filter(|(id, w)| w.has_finished() && self.study.trains(**id)).count();
+        let is_short = finished > 0 && self.study_members().saturating_sub(finished) < self.quorum();
+        is_short && self.are_finishes_flushed()
+    }
+
+    /// Opens the next round, ends training or collects the result, if that has become possible.
+    pub(super) fn advance_study(&mut self, now: Time, out: &mut Vec<Effect>) {
+        if self.plan.study.is_none() || self.phase != Phase::Training {
+            return;
+        }
+        if self.plan.is_combiner() {
+            self.report_readiness(out);
+        } else if !self.all_done && self.is_study_over() {
+            self.conclude_study();
+            if self.awaits_checkpoint(now, out) {
+                return;
+            }
+            self.end_training(out);
+        }
+        if !self.all_done {
+            return self.open_round_if_none(now, out);
+        }
+        let timeout = self.plan.cluster.stall_deadline_s;
+        if now >= self.ending.get_or_insert(now).plus_seconds(timeout) {
+            // They can fetch the final model from the registry.
+            let remaining = self.workers.iter().filter(|(_, worker)| worker.is_active()).map(|(&id, _)| id);
+            for id in Vec::from_iter(remaining) {
+                self.dismiss(now, id, &format!("it held up the end of training for {timeout} s"), out);
+            }
+        }
+        if !self.workers.values().any(Worker::is_active) {
+            self.phase = Phase::Finishing;
+            self.finalize_if_settled(out);
+        }
+    }
+
+    /// Decides that the current parameters are the result, and asks for a checkpoint that records this.
+    pub(super) fn conclude_study(&mut self) {
+        // The checkpoint after the last round already shows that no other follows.
+        let is_recorded = self.study.is_concluded || (self.rounds.is_some() && self.has_all_steps());
+        self.checkpoints.asked |= !is_recorded && !self.plan.is_combiner();
+        self.study.is_concluded = true;
+        if let Some(rounds) = &mut self.rounds {
+            rounds.pause();
+            rounds.conclude();
+        }
+    }
+
+    /// Lets the sites have the current parameters as the result.
+    pub(super) fn end_training(&mut self, out: &mut Vec<Effect>) {
+        self.conclude_study();
+        self.all_done = true;
+        self.to_all_shards(&Order::Conclude, out);
+    }
+}

@@ -1,0 +1,59 @@
+//! Combines the metrics that sites report for each global model.
+
+use std::collections::BTreeMap;
+
+use windlass_common::ids::WorkerId;
+use windlass_common::wire::{Order, Validation};
+
+use super::{Coordinator, Effect};
+
+/// The latest result of each site.
+pub(super) type Validations = BTreeMap<WorkerId, Validation>;
+
+impl Coordinator {
+    /// Records a site's result for the model of a round, or for the final model.
+    pub(super) fn validated(
+        &mut self,
+        worker: WorkerId,
+        round: Option<u64>,
+        (examples, mut metrics): (u64, Vec<(String, f64)>),
+        out: &mut Vec<Effect>,
+    ) {
+        // The log of the run is JSON, which has no other numbers.
+        metrics.retain(|(_, value)| value.is_finite());
+        let newest = self.closing.open().0;
+        // A restarted combiner counts from 0 until it has a model, and its final model has a number of its own.
+        let is_renumbered = self.plan.is_combiner() && (self.awaits_upstream() || self.all_done);
+        if is_renumbered && round == Some(newest) {
+            return;
+        }
+        let validation = Validation { round: round.unwrap_or(newest), examples, metrics };
+        // A site reports again if it rejoins in the same round.
+        let is_known = self.validations.get(&worker).is_some_and(|known| known.round == validation.round);
+        if !is_known && validation.round <= newest && examples > 0 {
+            self.validations.insert(worker, validation.clone());
+            out.push(Effect::Validation { worker, validation });
+        }
+    }
+
+    /// Reports the weighted mean for the current model, just before that is replaced or delivered. Returns whether
+    /// the model has reached the target of a study.
+    pub(super) fn summarize_validations(&self, out: &mut Vec<Effect>) -> bool {
+        let round = self.closing.open().0;
+        let current = || self.validations.iter().filter(|(_, validation)| validation.round == round);
+        let sites = current().count() as u32;
+        if sites == 0 {
+            return false;
+        }
+        let has_quorum = current().filter(|(id, _)| self.study.trains(**id)).count() >= self.quorum();
+        let mean = Validation::mean(round, current().map(|(_, validation)| validation));
+        let target = self.plan.study.and_then(|study| study.target).filter(|_| has_quorum);
+        let has_reached = target.zip(mean.metric("accuracy")).is_some_and(|(target, found)| found >= target);
+        out.push(Effect::Validated { mean, sites, has_quorum });
+        if has_quorum && self.plan.study.is_some() && !self.plan.is_combiner() {
+            // It may turn out to be the best model.
+            self.to_all_shards(&Order::Export, out);
+        }
+        has_reached
+    }
+}
