@@ -308,6 +308,7 @@ fn buffers_are_what_the_records_say() {
                             Outcome::Applied { .. } if kept => stale += 1,
                             Outcome::Applied { .. } => panic!("{r:?} is stale and counts"),
                             Outcome::Late { .. } => late += 1,
+                            Outcome::Rejected => panic!("{r:?} is valid and was rejected"),
                         }
                     }
                 }

@@ -8,7 +8,7 @@ use windlass_ps_core::coordinator::{Restore, RunState};
 use windlass_ps_core::shard::ShardState;
 use windlass_tests::cluster::{Asked, Entry, constant, fedavg, local};
 use windlass_tests::seeds::{all_seeds, seeds};
-use windlass_tests::sim::{Config, Counts, Launcher, kind, play, scripts, verified};
+use windlass_tests::sim::{Config, Counts, Launcher, kind, play, scripts, study, verified};
 
 #[test]
 fn whatever_goes_wrong_a_run_is_right_or_fails_by_name() {
@@ -55,6 +55,37 @@ fn whatever_goes_wrong_a_run_is_right_or_fails_by_name() {
 }
 
 #[test]
+fn a_study_follows_its_rules_whatever_its_sites_do() {
+    let mut counts = Counts::default();
+    for seed in seeds(1000) {
+        let config = study::Config::drawn(seed);
+        println!("{config}");
+        counts.merge(&study::verified(&config, false));
+    }
+    println!("{counts}");
+    for what in [
+        "studies completed",
+        "studies diverged",
+        "studies ended early",
+        "studies left waiting",
+        "studies resumed with more rounds",
+        "study checkpoints failed",
+        "study rounds abandoned",
+        "study servers killed",
+        "sites crashed",
+        "sites cut off",
+        "sites revoked",
+        "updates sent again",
+        "NaN updates rejected",
+        "outsized updates rejected",
+        "means exported",
+        "rounds skipped by combiners",
+    ] {
+        assert!(counts.of(what) > 5 || !all_seeds(), "{what} has happened {} times", counts.of(what));
+    }
+}
+
+#[test]
 fn a_training_that_diverges_ends_by_name() {
     let (scaling, rate) = (StalenessScaling::None, 40.0);
     for mode in [
@@ -76,7 +107,7 @@ fn a_training_that_diverges_ends_by_name() {
 
 #[test]
 fn a_worker_may_join_again_between_the_cut_of_a_checkpoint_and_its_residuals() {
-    let run = verified(&Config::drawn(215_202_924), false).run;
+    let run = verified(&Config::drawn_unfederated(215_202_924), false).run;
     let is_it = |entry: &Entry| matches!(entry, Entry::RejoinedAfterCut(_));
     assert!(
         run.histories[0].entries().iter().any(is_it),
@@ -91,25 +122,25 @@ fn a_run_goes_on_with_the_step_that_its_shards_have_open() {
     let shard = ShardState { open: Step(4), ..ShardState::default() };
     assert_eq!(Restore::new(1, state, &[shard], 2).state.open, Step(4));
     // A worker joins after the end, and server 0 dies before it has the result.
-    assert_eq!(verified(&Config::drawn(216_010_361), false).run.stop, Stop::Completed);
+    assert_eq!(verified(&Config::drawn_unfederated(216_010_361), false).run.stop, Stop::Completed);
 }
 
 #[test]
 fn who_was_told_of_the_end_trains_again_on_copies_of_a_run_that_went_back() {
-    assert_eq!(verified(&Config::drawn(216_239_057), false).run.stop, Stop::Completed);
+    assert_eq!(verified(&Config::drawn_unfederated(216_239_057), false).run.stop, Stop::Completed);
 }
 
 #[test]
 fn a_standby_that_takes_over_after_a_rollback_has_no_residuals() {
     // The worker gets the checkpoint's residual from four shards, and none from the two that were promoted.
-    let played = verified(&Config::drawn(742_887_103), false);
+    let played = verified(&Config::drawn_unfederated(742_887_103), false);
     assert!(played.counts.of("left out and lost") > 0, "the seed draws another run: find one that shows it");
 }
 
 #[test]
 fn a_checkpoint_keeps_the_residuals_of_a_worker_that_is_asked_on_two_streams() {
     // A request on a second stream arrives between the parts of the worker's answer on the first.
-    let played = verified(&Config::drawn(931_024_265), false);
+    let played = verified(&Config::drawn_unfederated(931_024_265), false);
     let count = played.counts.of("left out before a checkpoint");
     assert!(count > 0, "the seed draws another run: find one that shows it");
 }
@@ -117,7 +148,7 @@ fn a_checkpoint_keeps_the_residuals_of_a_worker_that_is_asked_on_two_streams() {
 #[test]
 fn a_rejoined_worker_may_repeat_a_push_that_is_set_aside_for_a_checkpoint() {
     // The shard has paused, and has not noticed yet that the worker's first session has ended.
-    let played = verified(&Config::drawn(952_093_126), false);
+    let played = verified(&Config::drawn_unfederated(952_093_126), false);
     let mut requests = Vec::<Asked>::new();
     let is_repeated =
         played.before.iter().flat_map(|run| run.histories[0].entries()).any(|entry| match entry {
@@ -138,7 +169,7 @@ fn a_rejoined_worker_may_repeat_a_push_that_is_set_aside_for_a_checkpoint() {
 #[test]
 fn a_request_from_before_a_rollback_does_not_displace_one_that_is_set_aside() {
     // The late request names a higher incarnation than the worker has in the new lineage.
-    let played = verified(&Config::drawn(963_251_433), false);
+    let played = verified(&Config::drawn_unfederated(963_251_433), false);
     assert!(played.counts.of("late copies") > 0, "the seed draws another run: find one that shows it");
 }
 

@@ -2,24 +2,27 @@
 //!
 //! `hunt --seeds 0..10000 --threads 2` plays that many runs and says which of them failed; `hunt --seed 17`
 //! plays one and prints what happened in it. Every third seed also plays a run of scripts, with collectives,
-//! publications and several trainings. `--only scripts` plays nothing else, and does so for every seed.
+//! publications and several trainings. `--only scripts` plays nothing else, and does so for every seed. Every
+//! seed also plays a study, with sites that come and go, and `--only studies` plays nothing else.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::ops::Range;
-use std::panic::{self, AssertUnwindSafe};
+use std::panic::{self, AssertUnwindSafe, RefUnwindSafe};
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use windlass_common::wire::Stop;
-use windlass_tests::sim::{self, Config, Counts, KINDS, scripts};
+use windlass_tests::sim::{self, Config, Counts, KINDS, scripts, study};
 
 const USAGE: &str = "usage: hunt [--seeds FIRST..END] [--threads N] [--only MODE] [--until-failure]
-       hunt [--only scripts] --seed N
-MODE is one of sync, backup, async, ssp, softsync, batchsync, fedavg, quorum, fedbuff, fedasync, scripts.";
+       hunt [--only scripts|studies] --seed N
+MODE is one of sync, backup, async, ssp, softsync, batchsync, fedavg, quorum, fedbuff, fedasync, scripts, studies.";
 const SCRIPTS: &str = "scripts";
+const STUDIES: &str = "studies";
 /// How often the progress is shown.
 const EVERY: Duration = Duration::from_secs(5);
 
@@ -39,6 +42,10 @@ struct Flags {
 impl Flags {
     fn plays_scripts(&self, seed: u64) -> bool {
         self.only.as_ref().map_or(seed.is_multiple_of(3), |only| only == SCRIPTS)
+    }
+
+    fn plays_studies(&self) -> bool {
+        self.only.as_ref().is_none_or(|only| only == STUDIES)
     }
 
     fn plays_cluster(&self, seed: u64) -> bool {
@@ -62,7 +69,7 @@ fn flags() -> Result<Flags, String> {
             "--threads" => flags.threads = number(&value()?)?.max(1),
             "--only" => {
                 let mode = value()?;
-                if !KINDS.contains(&mode.as_str()) && mode != SCRIPTS {
+                if !KINDS.contains(&mode.as_str()) && mode != SCRIPTS && mode != STUDIES {
                     return Err(format!("{mode:?} is no mode that is drawn"));
                 }
                 flags.only = Some(mode);
@@ -101,17 +108,23 @@ fn main() -> ExitCode {
         WHY.set(format!("{text}{line}"));
     }));
     match flags.seed {
-        Some(seed) if flags.plays_scripts(seed) && !one_of_scripts(seed) => ExitCode::FAILURE,
+        Some(seed) if flags.plays_studies() && !replay(&study::Config::drawn(seed), study::verified) => {
+            ExitCode::FAILURE
+        }
+        Some(seed)
+            if flags.plays_scripts(seed) && !replay(&scripts::Config::drawn(seed), scripts::verified) =>
+        {
+            ExitCode::FAILURE
+        }
         Some(seed) if flags.plays_cluster(seed) => one(seed),
         Some(_) => ExitCode::SUCCESS,
         None => many(&flags),
     }
 }
 
-/// Replays a run of scripts. Returns whether it is right.
-fn one_of_scripts(seed: u64) -> bool {
-    let config = scripts::Config::drawn(seed);
-    let tried = panic::catch_unwind(|| scripts::verified(&config, true));
+/// Replays a run of scripts, or a study. Returns whether it is right.
+fn replay<C: Display + RefUnwindSafe>(config: &C, verified: fn(&C, bool) -> Counts) -> bool {
+    let tried = panic::catch_unwind(|| verified(config, true));
     match &tried {
         Ok(counts) => println!("{config}\n{counts}"),
         Err(_) => println!("{config}\nFAILED: {}", WHY.take()),
@@ -179,7 +192,7 @@ fn hunter(flags: &Flags, next: &AtomicU64, played: &AtomicU64, is_over: &AtomicB
         if seed >= flags.seeds.end {
             break;
         }
-        if !flags.plays_cluster(seed) && !flags.plays_scripts(seed) {
+        if !flags.plays_cluster(seed) && !flags.plays_scripts(seed) && !flags.plays_studies() {
             continue;
         }
         let fail = |replay: &'static str, config: String| {
@@ -190,6 +203,13 @@ fn hunter(flags: &Flags, next: &AtomicU64, played: &AtomicU64, is_over: &AtomicB
             is_over.fetch_or(flags.until_failure, Ordering::Relaxed);
         };
         let begun = Instant::now();
+        if flags.plays_studies() {
+            *own.modes.entry(STUDIES).or_default() += 1;
+            match panic::catch_unwind(|| study::verified(&study::Config::drawn(seed), false)) {
+                Ok(counts) => own.counts.merge(&counts),
+                Err(_) => fail(" --only studies", study::Config::drawn(seed).to_string()),
+            }
+        }
         if flags.plays_scripts(seed) {
             *own.modes.entry(SCRIPTS).or_default() += 1;
             match panic::catch_unwind(|| scripts::verified(&scripts::Config::drawn(seed), false)) {

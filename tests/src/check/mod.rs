@@ -40,6 +40,7 @@ pub fn verify(run: &Run, problem: &dyn Problem) -> Counts {
                 Outcome::Applied { .. } => "applied",
                 Outcome::Late { .. } => "late",
                 Outcome::Void => "void",
+                Outcome::Rejected => "rejected",
             };
             counts.add(what, 1);
         }

@@ -124,6 +124,8 @@ impl Config {
         let clients = self.clients.unwrap_or(self.workers);
         let plan = Plan {
             format: FORMAT,
+            aggregation: Default::default(),
+            study: None,
             name: "simulated".into(),
             // The initial values are the same whatever the order of delivery.
             seed: 1,

@@ -224,7 +224,7 @@ impl History {
                     self.replicated += 1;
                     self.entries.push(Entry::Replicated { number: self.replicated, is_whole: false });
                 }
-                Effect::Report(_) | Effect::Final { .. } => {}
+                Effect::Report(_) | Effect::Final { .. } | Effect::Export { .. } => {}
             }
         }
         self.entries.push(Entry::Handled { at, newest });

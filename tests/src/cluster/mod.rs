@@ -304,6 +304,7 @@ impl<'a> Cluster<'a> {
                 }
                 shard::Effect::Report(report) => self.report(id, report),
                 shard::Effect::Replicate => panic!("{id} tells a standby that the plan does not have"),
+                shard::Effect::Export { .. } => panic!("this run is not a study"),
                 shard::Effect::Image { .. } => panic!("{id} takes a checkpoint of which nobody has asked"),
                 shard::Effect::Final { snapshot, partial } => {
                     let (version, examples) = (snapshot.version, snapshot.examples);
@@ -369,6 +370,13 @@ impl<'a> Cluster<'a> {
                 | coordinator::Effect::Placed(_)
                 | coordinator::Effect::Replicated { .. }) => {
                     panic!("the plan keeps no checkpoints and no copies: {other:?}")
+                }
+                other @ (coordinator::Effect::Rejection { .. }
+                | coordinator::Effect::Sites(_)
+                | coordinator::Effect::Validation { .. }
+                | coordinator::Effect::Validated { .. }
+                | coordinator::Effect::Readiness(_)) => {
+                    panic!("this run is not a study, and its updates are valid: {other:?}")
                 }
                 coordinator::Effect::End(stop) => {
                     assert_eq!(self.stop, None, "a run ends once");

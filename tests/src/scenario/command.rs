@@ -6,8 +6,8 @@ use std::str::FromStr;
 
 use windlass_common::ids::{ClientId, Sequence, Step, WorkerId};
 use windlass_common::optimizer::Optimizer;
-use windlass_common::plan::{Fedavg, Hosting, Mode, Sampler, Stale, StalenessScaling, Weights};
-use windlass_common::wire::{Resume, Task};
+use windlass_common::plan::{Fedavg, Hosting, Mode, Sampler, Stale, StalenessScaling, Study, Weights};
+use windlass_common::wire::{Resume, Site, SiteCounts, SiteKind, Task};
 
 use crate::cluster::local;
 
@@ -126,6 +126,16 @@ impl Command {
         found.map(|(_, value)| *value).ok_or_else(|| format!("{key} is {text:?}, which it cannot be"))
     }
 
+    /// The settings of a study, if the word `study` or `combiner` is there.
+    pub(super) fn study(&self) -> Result<Option<Study>, String> {
+        let is_combiner = self.has("combiner");
+        if !is_combiner && !self.has("study") {
+            return Ok(None);
+        }
+        let (quorum, steps) = (self.find("study_quorum")?, self.find("steps")?);
+        Ok(Some(Study { quorum, steps, target: self.find("accuracy")?, is_combiner }))
+    }
+
     pub(super) fn optimizer(&self) -> Result<Optimizer, String> {
         self.or("optimizer", Optimizer::default())
     }
@@ -144,6 +154,18 @@ impl Command {
 pub(super) fn worker(word: &str) -> Result<WorkerId, String> {
     let number = word.strip_prefix('w').and_then(|n| n.parse().ok());
     number.map(WorkerId).ok_or_else(|| format!("{word:?} is not a worker, such as w0"))
+}
+
+/// `w3` is a site that trains, `w3:validator` one that only validates, and `w3:revoked` one that was revoked.
+pub(super) fn site(word: &str) -> Result<Site, String> {
+    let (name, note) = word.split_once(':').unwrap_or((word, ""));
+    let (kind, is_revoked) = match note {
+        "" => (SiteKind::Trainer, false),
+        "validator" => (SiteKind::Validator, false),
+        "revoked" => (SiteKind::Trainer, true),
+        _ => return Err(format!("{word:?} is not a site, such as w0, w0:validator or w0:revoked")),
+    };
+    Ok(Site { worker: worker(name)?, name: name.into(), kind, is_revoked, below: SiteCounts::default() })
 }
 
 /// `c3@w0` is client 3, which worker 0 trains; `w0` is a worker that pushes for itself.

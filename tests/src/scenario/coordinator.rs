@@ -7,9 +7,12 @@ use windlass_common::ids::{
     Version, WorkerId,
 };
 use windlass_common::wire::{
-    Body, Entry, Order, Outcome, Record, Report, Resume, ShardReport, Task, Traffic, Wait, WorkerReport,
+    Body, Entry, Order, Outcome, Question, Record, Report, Resume, ShardReport, Task, Traffic, Validation,
+    Wait, WorkerReport,
 };
-use windlass_ps_core::coordinator::{Complete, Coordinator, Effect, Event, Placed, Restore, RunState};
+use windlass_ps_core::coordinator::{
+    Complete, Coordinator, Effect, Event, GlobalModel, Placed, Restore, RunState,
+};
 use windlass_ps_core::{SessionId, Time};
 
 use super::command::{self, Command};
@@ -164,7 +167,26 @@ impl Played {
                 let newest = self.coordinator.incarnation(worker);
                 let incarnation = Incarnation(command.or("incarnation", newest.0)?);
                 let step = Step(command.need("step")?);
-                Event::Report { shard: shard()?, report: Report::Arrived { entry, incarnation, step } }
+                let squares = command.or("norm", 0.0_f64)?.powi(2);
+                Event::Report {
+                    shard: shard()?,
+                    report: Report::Arrived { entry, incarnation, step, squares },
+                }
+            }
+            "roster" => {
+                Event::Roster(command.words.iter().map(|word| command::site(word)).collect::<Result<_, _>>()?)
+            }
+            "install" => {
+                // Each shard has two parameters by default.
+                let (round, parameters) =
+                    (command.find("round")?.map(Step), vec![0.0; 2 * self.shards as usize]);
+                Event::Install(Box::new(GlobalModel { round, parameters, state: Vec::new() }))
+            }
+            "validated" => {
+                let (round, examples) = (command.find("round")?, command.need("examples")?);
+                let metrics = vec![("accuracy".into(), command.need("accuracy")?)];
+                let question = Question::Validated { round, examples, metrics };
+                Event::Asked { session: self.session(&first()?)?, number: 0, question }
             }
             "applied" => {
                 let (worker, examples) = (command.worker()?, Examples(command.need("examples")?));
@@ -332,6 +354,9 @@ impl Played {
             | Order::Start
             | Order::Open { .. }
             | Order::Close { .. }
+            | Order::Reject { .. }
+            | Order::Export
+            | Order::Install { .. }
             | Order::Conclude
             | Order::Done { .. }
             | Order::Finalize
@@ -343,12 +368,27 @@ impl Played {
 
     fn words(&self, effect: Effect) -> Option<String> {
         Some(match effect {
-            Effect::Order { .. } | Effect::Started | Effect::Metrics { .. } => return None,
+            Effect::Order { .. } | Effect::Started | Effect::Metrics { .. } | Effect::Sites(_) => {
+                return None;
+            }
             // The orders to the shards say the same.
             Effect::Opened { .. } | Effect::Dealt { .. } | Effect::Closed { .. } | Effect::Members { .. } => {
                 return None;
             }
             Effect::Dropped { step, client } => format!("log c{} dropped out of round {step}", client.0),
+            Effect::Rejection { worker, client, step, why } => {
+                format!("log rejected {} in step {step}: {why}", words::client(client, worker))
+            }
+            Effect::Validation { worker, validation } => {
+                format!("log {} validated round {}", words::name(worker), validation.round)
+            }
+            Effect::Validated { mean, sites, has_quorum } => {
+                let Validation { round, examples, metrics } = mean;
+                format!(
+                    "log round {round} has {metrics:?} examples={examples} sites={sites} quorum={has_quorum}"
+                )
+            }
+            Effect::Readiness(readiness) => format!("upstream {readiness:?}").to_lowercase(),
             Effect::Send { session, body } => {
                 let who = &self.sessions[session.0 as usize];
                 match body {

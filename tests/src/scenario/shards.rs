@@ -10,8 +10,8 @@ use windlass_common::ids::{
 };
 use windlass_common::layout::{Initial, Variable};
 use windlass_common::plan::{
-    Checkpoints, Clients, Cluster, Codecs, Data, Every, FORMAT, Heterogeneity, Membership, Model, Partition,
-    Plan, Training,
+    Aggregate, Aggregation, Checkpoints, Clients, Cluster, Codecs, Data, Every, FORMAT, Heterogeneity,
+    Membership, Model, Partition, Plan, Training,
 };
 use windlass_common::wire::{Codec, Entry, Member, Order, Outcome, Part, Pull, Push, Report, Task};
 use windlass_ps_core::ledger::Row;
@@ -59,6 +59,12 @@ pub(super) fn plan(command: &Command, servers: u32, shards_per_server: u32) -> R
     let variable = |(i, &len): (usize, &u64)| Variable::new(format!("v{i}"), &[len], Initial::Zeros);
     let plan = Plan {
         format: FORMAT,
+        aggregation: Aggregation {
+            rule: command.or("aggregate", Aggregate::Mean)?,
+            norm_max: command.find("norm_max")?,
+            weight_max: command.find("weight_max")?,
+        },
+        study: command.study()?,
         name: "scenario".into(),
         seed: 1,
         mode: command.mode()?,
@@ -381,6 +387,10 @@ impl Shards {
             }
             Effect::Record(_) => return None,
             Effect::Replicate => "fed".into(),
+            Effect::Export { what, pieces } => {
+                let elements = Vec::from_iter(pieces.iter().flat_map(|piece| piece.iter().copied()));
+                format!("export {what:?} [{}]", words::floats(&elements))
+            }
             Effect::Final { snapshot, partial } => {
                 let Snapshot { version, examples, .. } = snapshot;
                 format!(

@@ -51,6 +51,7 @@ pub(super) fn outcome(who: &str, sequence: Sequence, outcome: Outcome) -> String
         }
         Outcome::Late { step } => format!("late {who} push={sequence} (step {step} is open)"),
         Outcome::Void => format!("void {who} push={sequence}"),
+        Outcome::Rejected => format!("discarded {who} push={sequence}"),
     }
 }
 
@@ -86,6 +87,11 @@ pub(super) fn order(order: &Order) -> String {
         Order::Start => "start".into(),
         Order::Open { step, tasks: asked } => format!("open step={step} for {}", tasks(asked)),
         Order::Close { step, cohort: entries } => format!("close step={step} with {}", cohort(entries)),
+        Order::Reject { entry } => {
+            format!("reject {} push={}", client(entry.client, entry.worker), entry.sequence)
+        }
+        Order::Export => "export".into(),
+        Order::Install { step, .. } => format!("install step={step}"),
         Order::Conclude => "conclude".into(),
         Order::Done { worker } => format!("done {}", name(*worker)),
         Order::Finalize => "finalize".into(),

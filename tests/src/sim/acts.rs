@@ -75,6 +75,13 @@ impl World<'_> {
             }
             Effect::Started | Effect::Dropped { .. } => self.progress_at = self.now,
             Effect::Metrics { .. } => {}
+            Effect::Rejection { .. } => self.counts.add("rejections", 1),
+            Effect::Sites(_)
+            | Effect::Validation { .. }
+            | Effect::Validated { .. }
+            | Effect::Readiness(_) => {
+                panic!("this run is not a study")
+            }
             Effect::Opened { step, tasks } => {
                 self.progress_at = self.now;
                 self.era().opened.push((step, tasks));

@@ -250,6 +250,8 @@ impl Config {
         let clients = self.clients.unwrap_or(self.workers_max());
         let plan = Plan {
             format: FORMAT,
+            aggregation: Default::default(),
+            study: None,
             name: "simulated".into(),
             seed: 1 + self.seed % 1000,
             mode: self.mode.clone(),

@@ -55,6 +55,18 @@ pub fn kind(seed: u64) -> &'static str {
 impl Config {
     /// The run that a seed stands for. The seed decides everything.
     pub fn drawn(seed: u64) -> Self {
+        let (mut config, deliveries) = Self::with_deliveries(seed);
+        federate(seed, deliveries, &mut config);
+        config
+    }
+
+    /// The same run without the draws that turn it into a federation. Tests that rely on one seed use this.
+    pub fn drawn_unfederated(seed: u64) -> Self {
+        Self::with_deliveries(seed).0
+    }
+
+    /// A run, and roughly the number of messages that it delivers.
+    fn with_deliveries(seed: u64) -> (Self, u64) {
         let mut draw = Draw(Rng::new(seed, Purpose::Simulation(1)));
         let workers = draw.within(1, 6) as u32;
         let servers = draw.one(&[1, 1, 2, 3]);
@@ -117,8 +129,7 @@ impl Config {
         compensate(seed, &mut config);
         compute_ahead(seed, &mut config);
         wait_for_result(seed, pushes, &mut config);
-        federate(seed, deliveries, &mut config);
-        config
+        (config, deliveries)
     }
 }
 

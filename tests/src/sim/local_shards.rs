@@ -65,7 +65,11 @@ fn is_seen(effect: &Effect) -> bool {
     match effect {
         Effect::Replicate | Effect::Report(Report::Shard(_)) => false,
         Effect::Reply { reply, .. } => !matches!(reply, Reply::Waiting { .. } | Reply::NotReached { .. }),
-        Effect::Report(_) | Effect::Record(_) | Effect::Image { .. } | Effect::Final { .. } => true,
+        Effect::Report(_)
+        | Effect::Record(_)
+        | Effect::Image { .. }
+        | Effect::Final { .. }
+        | Effect::Export { .. } => true,
     }
 }
 
@@ -193,6 +197,7 @@ impl World<'_> {
                 self.report(server, id, report);
             }
             Effect::Replicate => {}
+            Effect::Export { .. } => panic!("this run is not a study"),
             Effect::Image { checkpoint, image } => {
                 self.keep_part(server, id, checkpoint, *image);
             }

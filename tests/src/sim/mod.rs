@@ -24,6 +24,7 @@ pub mod scripts;
 mod server;
 mod store;
 mod strays;
+pub mod study;
 mod watch;
 mod worker;
 

@@ -21,7 +21,7 @@ const SEEDS: &str = "0..8000";
 /// does not end.
 const HUNT_WITHIN: Duration = Duration::from_secs(900);
 /// These the hunt has to notice by itself.
-const BY_THE_HUNT: [&str; 48] = [
+const BY_THE_HUNT: [&str; 58] = [
     // The duplicate check.
     "duplicate-taken",
     // The order of acknowledgement.
@@ -86,6 +86,18 @@ const BY_THE_HUNT: [&str; 48] = [
     "quorum-not-shrunk",
     "optimizer-not-reset",
     "idle-exit-awaited",
+    // The rounds of a study, and its end.
+    "study-arrival-not-asked",
+    "study-round-before-checkpoint",
+    "study-end-not-saved",
+    "study-never-extended",
+    "study-half-is-a-quorum",
+    "study-revoked-stays",
+    "study-combiner-repeats-round",
+    // Which updates count, and for how much.
+    "guard-norm-of-one-shard",
+    "guard-upper-median",
+    "guard-weight-uncapped",
 ];
 
 /// The programs of tests that may notice what the hunt does not.

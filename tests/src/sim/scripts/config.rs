@@ -36,7 +36,7 @@ pub(super) fn rng(seed: u64, part: u64) -> Rng {
     Rng::new(seed, Purpose::Simulation(1 << 60 | part))
 }
 
-pub(super) fn pick<T: Clone>(rng: &mut Rng, choices: &[T]) -> T {
+pub(in crate::sim) fn pick<T: Clone>(rng: &mut Rng, choices: &[T]) -> T {
     choices[rng.below(choices.len() as u64) as usize].clone()
 }
 
@@ -92,6 +92,8 @@ fn plan(seed: u64, rng: &mut Rng, workers: u32) -> Plan {
     let steps = Every::Steps(1 + rng.below(4));
     Plan {
         format: FORMAT,
+        aggregation: Default::default(),
+        study: None,
         name: "scripts".into(),
         seed,
         log: Default::default(),

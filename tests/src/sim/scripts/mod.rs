@@ -12,6 +12,7 @@ mod pushing;
 mod world;
 
 pub use config::Config;
+pub(super) use config::pick;
 
 use super::Counts;
 

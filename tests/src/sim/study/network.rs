@@ -1,0 +1,108 @@
+//! Delivers the messages of a study with random delays, in order on each stream.
+
+use std::collections::BTreeMap;
+
+use windlass_common::ids::{Incarnation, Lineage, ShardId};
+use windlass_common::rng::Rng;
+use windlass_common::wire::Body;
+use windlass_ps_core::coordinator::{self, Complete, Readiness};
+use windlass_ps_core::{SessionId, shard};
+
+use crate::sim::queue::Queue;
+
+/// Something that is about to happen.
+#[derive(Debug)]
+pub(super) enum Happening {
+    /// It is lost if the server has ended since this lineage.
+    Server(Lineage, ToServer),
+    /// It is lost if the site no longer has this connection.
+    Site(usize, SessionId, ToSite),
+    Enroll(usize),
+    /// A site tries to connect. It is void if another attempt has been scheduled since.
+    Connect {
+        site: usize,
+        attempt: u64,
+    },
+    /// This process of a site has completed an epoch.
+    Trained {
+        site: usize,
+        process: u32,
+    },
+    StartServer,
+    Tick,
+}
+
+#[derive(Debug)]
+pub(super) enum ToServer {
+    Coordinator(coordinator::Event),
+    Shard(ShardId, shard::Event<Vec<f32>>),
+    /// The manifest of a checkpoint has been written, or could not be.
+    Manifest(Box<Complete>),
+    /// The open round's deadline has come.
+    Deadline,
+    Uplink(ToUplink),
+}
+
+#[derive(Debug)]
+pub(super) enum ToUplink {
+    Readiness(Readiness),
+    Closed {
+        round: u64,
+    },
+    /// The server above has answered a pull.
+    Pulled,
+}
+
+#[derive(Debug)]
+pub(super) enum ToSite {
+    Control(Box<Body>, Lineage, Incarnation),
+    Reply(ShardId, shard::Reply),
+}
+
+/// An ordered stream. A site's connection has one in each direction for each shard, and for the coordinator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Stream {
+    Orders(ShardId),
+    Reports(ShardId),
+    Up(SessionId, Option<ShardId>),
+    Down(SessionId, Option<ShardId>),
+    ToUplink,
+}
+
+#[derive(Debug)]
+pub(super) struct Network {
+    pub(super) now: u64,
+    pub(super) rng: Rng,
+    queue: Queue<Happening>,
+    /// When the last message on each stream arrives.
+    last: BTreeMap<Stream, u64>,
+}
+
+impl Network {
+    pub(super) fn new(rng: Rng) -> Self {
+        Self { now: 0, rng, queue: Queue::new(), last: BTreeMap::new() }
+    }
+
+    /// A delay that is usually short, and sometimes longer than an epoch.
+    pub(super) fn delay(&mut self) -> u64 {
+        let most = if self.rng.below(25) == 0 { 100_000 } else { 2_000 };
+        1 + self.rng.below(most)
+    }
+
+    pub(super) fn send(&mut self, stream: Stream, happening: Happening) {
+        let arrival = self.now + self.delay();
+        let last = self.last.entry(stream).or_default();
+        *last = arrival.max(*last);
+        self.queue.push(*last, happening);
+    }
+
+    pub(super) fn after(&mut self, delay: u64, happening: Happening) {
+        self.queue.push(self.now + delay, happening);
+    }
+
+    pub(super) fn pop(&mut self) -> Happening {
+        let (at, happening) = self.queue.pop().expect("there is always another tick");
+        self.now = at;
+        happening
+    }
+}

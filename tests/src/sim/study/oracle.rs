@@ -1,0 +1,194 @@
+//! Keeps the true state of a simulated study, against which the coordinator's decisions are checked.
+
+mod aggregation;
+mod ending;
+mod rounds;
+mod validation;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use windlass_common::ids::{Sequence, ShardId, Step, WorkerId};
+use windlass_common::plan::{Aggregate, Mode};
+use windlass_common::wire::{Entry, Order, Site, SiteCounts, SiteKind, Validation};
+use windlass_ps_core::coordinator::Effect;
+
+use super::config::{Config, PARAMETERS};
+use super::update::Update;
+use crate::sim::Counts;
+
+pub(super) struct Oracle<'a> {
+    config: &'a Config,
+    rounds: u64,
+    target: Option<f64>,
+    enrolled: BTreeSet<usize>,
+    revoked: BTreeSet<usize>,
+    /// The sites that have reported that they have no further epoch.
+    out_of_epochs: BTreeSet<usize>,
+    /// The update that was last sent under each number.
+    sent: BTreeMap<(WorkerId, Sequence), Update>,
+    /// The model that each step starts from.
+    models: BTreeMap<Step, Vec<f32>>,
+    open: Step,
+    /// For a combiner, the models from the server above, by their rounds.
+    offered: BTreeMap<Option<u64>, Vec<f32>>,
+    /// For a combiner, the mean of each round, and its weight.
+    means: BTreeMap<Step, (Vec<f32>, u64)>,
+    /// Whether the study has had a reason to end before its last round.
+    may_end_early: bool,
+    /// Whether sites may have been given the final model.
+    has_concluded: bool,
+    recent: SinceRestart,
+}
+
+/// What has happened since the server was last started.
+#[derive(Default)]
+struct SinceRestart {
+    accepted: usize,
+    has_accepted_outsized: bool,
+    rejected: BTreeSet<Entry>,
+    rejections: BTreeMap<WorkerId, u32>,
+    /// Whether the open round has lost an update to a rejection.
+    is_round_spoiled: bool,
+    spoiled_rounds: u32,
+    validations: BTreeMap<(u64, WorkerId), Validation>,
+    summarized: BTreeSet<u64>,
+    /// The round whose model has reached the target.
+    last_round: Option<u64>,
+}
+
+impl<'a> Oracle<'a> {
+    pub(super) fn new(config: &'a Config) -> Self {
+        Self {
+            config,
+            rounds: config.rounds,
+            target: config.plan.study.and_then(|study| study.target),
+            enrolled: BTreeSet::new(),
+            revoked: BTreeSet::new(),
+            out_of_epochs: BTreeSet::new(),
+            sent: BTreeMap::new(),
+            models: BTreeMap::from([(Step(0), vec![0.0; PARAMETERS])]),
+            open: Step(0),
+            offered: BTreeMap::new(),
+            means: BTreeMap::new(),
+            may_end_early: false,
+            has_concluded: false,
+            recent: SinceRestart::default(),
+        }
+    }
+
+    /// Checks one effect of the coordinator, and follows it.
+    pub(super) fn check(&mut self, effect: &Effect, counts: &mut Counts) {
+        match effect {
+            Effect::Closed { step, cohort } => self.check_closed(*step, cohort, counts),
+            Effect::Order { shard: ShardId(0), order: Order::Reject { entry } } => {
+                self.check_rejected(*entry, counts)
+            }
+            Effect::Order { shard: ShardId(0), order: Order::Install { step, .. } } => {
+                self.installed(*step, counts)
+            }
+            Effect::Order { shard: ShardId(0), order: Order::Conclude } => self.check_concluded(counts),
+            Effect::Rejection { worker, .. } => {
+                *self.recent.rejections.entry(*worker).or_default() += 1;
+                self.recent.is_round_spoiled = true;
+            }
+            Effect::Validation { worker, validation } => self.check_validation(*worker, validation),
+            Effect::Validated { mean, sites, has_quorum } => self.check_mean(mean, *sites, *has_quorum),
+            _ => {}
+        }
+    }
+
+    /// The current model.
+    pub(super) fn model(&self) -> &[f32] {
+        self.model_at(self.open)
+    }
+
+    pub(super) fn model_at(&self, step: Step) -> &[f32] {
+        &self.models[&step]
+    }
+
+    pub(super) fn mean_of(&self, round: Step) -> (&[f32], u64) {
+        let (mean, weight) = &self.means[&round];
+        (mean, *weight)
+    }
+
+    pub(super) fn is_enrolled(&self, site: usize) -> bool {
+        self.enrolled.contains(&site)
+    }
+
+    pub(super) fn roster(&self) -> Vec<Site> {
+        let site = |&index: &usize| Site {
+            worker: WorkerId(index as u32),
+            name: String::new(),
+            kind: self.config.sites[index].kind,
+            is_revoked: self.revoked.contains(&index),
+            below: SiteCounts::default(),
+        };
+        self.enrolled.iter().map(site).collect()
+    }
+
+    pub(super) fn enroll(&mut self, site: usize) {
+        self.enrolled.insert(site);
+        self.note_exhaustion();
+    }
+
+    pub(super) fn revoke(&mut self, site: usize) {
+        self.revoked.insert(site);
+        self.note_exhaustion();
+    }
+
+    pub(super) fn ran_out_of_epochs(&mut self, site: usize) {
+        self.out_of_epochs.insert(site);
+        self.note_exhaustion();
+    }
+
+    pub(super) fn sent(&mut self, worker: WorkerId, sequence: Sequence, update: &Update) {
+        self.sent.insert((worker, sequence), update.clone());
+    }
+
+    /// The server above a combiner has sent the model of a round, or the final model.
+    pub(super) fn offer(&mut self, round: Option<u64>, parameters: &[f32]) {
+        self.offered.insert(round, parameters.to_vec());
+    }
+
+    /// The server has started from a checkpoint at this step.
+    pub(super) fn server_started(&mut self, open: Step) {
+        if self.has_rounds() && !self.config.plan.is_combiner() {
+            assert!(open.0 + 1 >= self.open.0, "a restart goes back from round {} to {open}", self.open);
+        }
+        (self.open, self.recent) = (open, SinceRestart::default());
+    }
+
+    pub(super) fn add_rounds(&mut self, count: u64) {
+        (self.rounds, self.target) = (self.rounds + count, None);
+        (self.may_end_early, self.has_concluded) = (false, false);
+        self.out_of_epochs.clear();
+    }
+
+    fn has_rounds(&self) -> bool {
+        matches!(self.config.plan.mode, Mode::Fedavg(_))
+    }
+
+    fn is_trainer(&self, site: usize) -> bool {
+        self.config.sites[site].kind == SiteKind::Trainer
+    }
+
+    /// The sites whose updates count.
+    fn trainers(&self) -> impl Iterator<Item = usize> {
+        self.enrolled.difference(&self.revoked).copied().filter(|&site| self.is_trainer(site))
+    }
+
+    /// The number of sites that train, including planned ones that have yet to enroll.
+    fn members(&self) -> usize {
+        let revoked = self.revoked.iter().filter(|&&site| self.is_trainer(site)).count();
+        self.trainers().count().max((self.config.plan.cluster.workers as usize).saturating_sub(revoked))
+    }
+
+    fn quorum(&self) -> usize {
+        let plan = &self.config.plan;
+        match (plan.study.and_then(|study| study.quorum), plan.aggregation.rule) {
+            (Some(quorum), _) => quorum as usize,
+            (None, Aggregate::Trimmed(count)) => (self.members() / 2 + 1).max(2 * count as usize + 1),
+            (None, _) => self.members() / 2 + 1,
+        }
+    }
+}

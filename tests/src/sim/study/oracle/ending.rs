@@ -1,0 +1,59 @@
+//! Checks that a study ends, fails or keeps waiting for a valid reason.
+
+use windlass_common::exit::FailureKind;
+
+use super::Oracle;
+use crate::sim::Counts;
+use crate::sim::study::site::Site;
+
+impl Oracle<'_> {
+    /// Whether this many sites without epochs leave too few for a quorum.
+    fn is_exhausted_by(&self, finished: usize) -> bool {
+        finished > 0 && self.members() - finished < self.quorum()
+    }
+
+    pub(super) fn note_exhaustion(&mut self) {
+        let finished = self.trainers().filter(|site| self.out_of_epochs.contains(site)).count();
+        self.may_end_early |= self.is_exhausted_by(finished);
+    }
+
+    pub(super) fn check_concluded(&mut self, counts: &mut Counts) {
+        if self.config.plan.is_combiner() {
+            assert!(self.offered.contains_key(&None), "a combiner ends without the final model");
+        } else if self.open.0 < self.rounds {
+            assert!(self.may_end_early, "the study ends after {} of {} rounds", self.open, self.rounds);
+            counts.add("studies ended early", 1);
+        }
+        self.has_concluded = true;
+    }
+
+    pub(in crate::sim::study) fn check_completed(&self) {
+        if self.config.is_calm && self.has_rounds() {
+            self.check_all_validated();
+        }
+    }
+
+    pub(in crate::sim::study) fn check_failed(&self, reason: &str, kind: Option<FailureKind>) {
+        let has_diverged = match self.has_rounds() {
+            true => self.recent.spoiled_rounds == 3,
+            false => self.recent.rejections.values().filter(|&&count| count >= 3).count() >= self.quorum(),
+        };
+        assert!(kind == Some(FailureKind::Diverged) && has_diverged, "the study fails: {reason}");
+        assert!(!self.has_concluded, "the study fails after the final model was given out");
+    }
+
+    /// Nothing happens any more.
+    pub(in crate::sim::study) fn check_waiting(&self, sites: &[Site]) {
+        let running = self.trainers().filter(|&site| sites[site].is_running());
+        let (finished, training): (Vec<usize>, Vec<usize>) =
+            running.partition(|&site| sites[site].awaits_result());
+        assert!(training.len() < self.quorum(), "the study hangs although sites {training:?} are a quorum");
+        assert!(
+            !self.is_exhausted_by(finished.len()),
+            "the study hangs although sites {finished:?} have finished"
+        );
+        // A combiner gets the final model from the registry above.
+        let is_over = self.has_concluded || self.open.0 >= self.rounds;
+        assert!(!is_over || self.config.plan.is_combiner(), "the study hangs after its last round");
+    }
+}

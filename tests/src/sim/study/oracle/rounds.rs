@@ -1,0 +1,118 @@
+//! Checks which updates count, and recomputes the model from them.
+
+use windlass_common::ids::Step;
+use windlass_common::plan::Mode;
+use windlass_common::wire::Entry;
+
+use super::{Oracle, aggregation};
+use crate::sim::Counts;
+use crate::sim::study::config::{Flaw, LEARNING_RATE};
+use crate::sim::study::update::Update;
+
+impl Oracle<'_> {
+    fn update(&self, entry: &Entry) -> &Update {
+        &self.sent[&(entry.worker, entry.sequence)]
+    }
+
+    pub(super) fn check_rejected(&mut self, entry: Entry, counts: &mut Counts) {
+        let flaw =
+            self.update(&entry).flaw.unwrap_or_else(|| panic!("{entry:?} is healthy and was rejected"));
+        counts.add(
+            if flaw == Flaw::Outsized { "outsized updates rejected" } else { "NaN updates rejected" },
+            1,
+        );
+        self.recent.rejected.insert(entry);
+    }
+
+    pub(super) fn check_closed(&mut self, step: Step, cohort: &[Entry], counts: &mut Counts) {
+        assert_eq!(step, self.open, "steps close in order");
+        assert!(!self.has_concluded, "step {step} closes after the final model was given out");
+        assert!(step.0 < self.rounds, "step {step} is beyond the end");
+        assert!(
+            self.recent.last_round.is_none_or(|last| step.0 <= last),
+            "the target was reached before {step}"
+        );
+        assert!(self.recent.spoiled_rounds < 3, "training continues after three spoiled rounds");
+        let is_spoiled = std::mem::take(&mut self.recent.is_round_spoiled) && cohort.is_empty();
+        self.recent.spoiled_rounds = if is_spoiled { self.recent.spoiled_rounds + 1 } else { 0 };
+        match &self.config.plan.mode {
+            Mode::Fedbuff { buffer, .. } => assert_eq!(cohort.len(), *buffer as usize),
+            Mode::Fedavg(fedavg) if cohort.is_empty() => {
+                assert!(
+                    is_spoiled || fedavg.deadline_ms.is_some(),
+                    "round {step} is abandoned for no reason"
+                );
+            }
+            _ => self.check_round(step, cohort),
+        }
+        counts.add(if cohort.is_empty() { "study rounds abandoned" } else { "study steps applied" }, 1);
+        self.check_members(cohort);
+        self.check_norms(cohort);
+        self.apply(cohort);
+    }
+
+    fn check_round(&self, round: Step, cohort: &[Entry]) {
+        assert!(cohort.len() >= self.quorum(), "round {round} lacks a quorum of {}", self.quorum());
+        assert!(cohort.is_sorted_by(|a, b| a.worker < b.worker), "a site counts twice in round {round}");
+        for entry in cohort {
+            assert_eq!(self.update(entry).computed_on, self.model(), "{entry:?} is not for round {round}");
+        }
+        if self.config.is_calm {
+            assert_eq!(cohort.len(), self.members(), "round {round} does not wait for every site");
+        }
+    }
+
+    fn check_members(&self, cohort: &[Entry]) {
+        for entry in cohort {
+            assert!(self.trainers().any(|site| site == entry.worker.index()), "{entry:?} may not train");
+            assert!(!self.recent.rejected.contains(entry), "{entry:?} was rejected");
+            assert_ne!(self.update(entry).flaw, Some(Flaw::Nan), "{entry:?} is not finite");
+        }
+    }
+
+    /// An outsized update may count only if it is compared mostly with others like it.
+    fn check_norms(&mut self, cohort: &[Entry]) {
+        let outsized = cohort.iter().filter(|entry| self.update(entry).flaw == Some(Flaw::Outsized)).count();
+        if outsized > 0 && self.config.plan.aggregation.norm_max.is_some() {
+            let has_own_median = self.has_rounds() && cohort.len() >= 3;
+            let is_usual = match has_own_median {
+                true => 2 * outsized > cohort.len(),
+                false => {
+                    self.recent.has_accepted_outsized
+                        || (self.recent.accepted < 3 && 2 * outsized > cohort.len())
+                }
+            };
+            assert!(is_usual, "an outsized update counts in step {}", self.open);
+        }
+        self.recent.accepted += cohort.len();
+        self.recent.has_accepted_outsized |= outsized > 0;
+    }
+
+    fn apply(&mut self, cohort: &[Entry]) {
+        let mut model = self.model().to_vec();
+        if !cohort.is_empty() {
+            let examples = |entry: &Entry| self.config.sites[entry.worker.index()].examples;
+            let updates = Vec::from_iter(cohort.iter().map(|e| (&self.update(e).elements[..], examples(e))));
+            let (mean, weight) = aggregation::combine(&self.config.plan, &updates);
+            if self.config.plan.is_combiner() {
+                self.means.insert(self.open, (mean, weight));
+            } else {
+                model
+                    .iter_mut()
+                    .zip(mean)
+                    .for_each(|(parameter, change)| *parameter -= LEARNING_RATE * change);
+            }
+        }
+        self.open = self.open.next();
+        self.models.insert(self.open, model);
+    }
+
+    /// A combiner has adopted the latest model from the server above, as that of this step.
+    pub(super) fn installed(&mut self, step: Step, counts: &mut Counts) {
+        assert!(step >= self.open, "a combiner goes back from round {} to {step}", self.open);
+        counts.add("rounds skipped by combiners", u64::from(step > self.open));
+        let model = self.offered.get(&None).unwrap_or_else(|| &self.offered[&Some(step.0)]);
+        self.models.insert(step, model.clone());
+        self.open = step;
+    }
+}

@@ -1,0 +1,335 @@
+//! Plays the part of a site: it validates each global model, trains on it, pushes, and rejoins forever.
+
+mod requests;
+
+use windlass_common::ids::{ClientId, Incarnation, Lineage, Step, WorkerId};
+use windlass_common::plan::Plan;
+use windlass_common::wire::{Body, Question, Reject, SiteKind, Welcome, WorkerReport};
+use windlass_ps_core::coordinator::Event;
+use windlass_ps_core::{SessionId, shard};
+use windlass_worker_core::{self as worker, AckPolicy, Effect, Reply, Work, Worker};
+
+use super::config::{Disconnect, Flaw, PARAMETERS, SECOND};
+use super::network::{Happening, Stream, ToServer, ToSite};
+use super::update::{Update, metrics};
+use super::world::World;
+
+/// The pause before a site that was turned away connects again.
+const REJOIN_PAUSE: u64 = SECOND / 5;
+
+#[derive(Debug)]
+pub(super) struct Site {
+    pub(super) session: Option<SessionId>,
+    /// What the coordinator has welcomed the current connection as.
+    admitted: Option<(Lineage, Incarnation)>,
+    /// The number of the only attempt to connect that counts, and its earliest time.
+    attempt: u64,
+    offline_until: u64,
+    /// The epochs that its script has, and has completed. A restarted script continues with the next one.
+    epochs: u64,
+    epochs_done: u64,
+    process_number: u32,
+    process: Process,
+}
+
+/// What is lost when a site crashes.
+#[derive(Debug)]
+struct Process {
+    core: Worker,
+    activity: Activity,
+    parameters: Vec<f32>,
+    update: Option<Update>,
+    /// The last result, which is sent again after rejoining.
+    validation: Option<Question>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Activity {
+    /// It has not enrolled, has crashed for good, or was revoked.
+    Off,
+    Starting,
+    /// It waits for a model, for the result, or for a push for this step.
+    Exchanging {
+        pushed: Option<Step>,
+    },
+    Validating {
+        is_final: bool,
+    },
+    Training,
+    /// It has the final model.
+    Left,
+}
+
+impl Process {
+    fn new(plan: &Plan, activity: Activity) -> Self {
+        let core = Worker::new(plan.cluster.shards() as usize, AckPolicy::of(plan));
+        Self { core, activity, parameters: vec![f32::NAN; PARAMETERS], update: None, validation: None }
+    }
+}
+
+impl Site {
+    pub(super) fn new(plan: &Plan, epochs: u64) -> Self {
+        Self {
+            session: None,
+            admitted: None,
+            attempt: 0,
+            offline_until: 0,
+            epochs,
+            epochs_done: 0,
+            process_number: 0,
+            process: Process::new(plan, Activity::Off),
+        }
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        !matches!(self.process.activity, Activity::Off | Activity::Left)
+    }
+
+    pub(super) fn awaits_result(&self) -> bool {
+        self.process.core.is_done()
+    }
+
+    pub(super) fn forget_connection(&mut self) {
+        (self.session, self.admitted) = (None, None);
+    }
+}
+
+impl World<'_> {
+    pub(super) fn enroll(&mut self, site: usize) {
+        self.oracle.enroll(site);
+        self.send_roster();
+        self.restart_process(site, Some(0));
+    }
+
+    /// Replaces a site's process by one that starts after this time, or never.
+    pub(super) fn restart_process(&mut self, index: usize, after: Option<u64>) {
+        let site = &mut self.sites[index];
+        site.process_number += 1;
+        site.process = Process::new(&self.plan, after.map_or(Activity::Off, |_| Activity::Starting));
+        self.reconnect_after(index, after.unwrap_or_default());
+    }
+
+    /// Starts a site's script from the beginning, with enough epochs for any study.
+    pub(super) fn rerun_script(&mut self, site: usize) {
+        self.sites[site].epochs = u64::MAX;
+        if self.oracle.is_enrolled(site) {
+            self.restart_process(site, Some(0));
+        }
+    }
+
+    pub(super) fn reconnect_after(&mut self, index: usize, pause: u64) {
+        let site = &mut self.sites[index];
+        site.attempt += 1;
+        site.offline_until = site.offline_until.max(self.net.now + pause);
+        let connect = Happening::Connect { site: index, attempt: site.attempt };
+        self.net.after(site.offline_until - self.net.now, connect);
+    }
+
+    pub(super) fn connect(&mut self, index: usize, attempt: u64) {
+        let site = &mut self.sites[index];
+        if attempt != site.attempt {
+            return;
+        }
+        match site.process.activity {
+            Activity::Validating { is_final } => self.validated(index, is_final),
+            Activity::Starting | Activity::Exchanging { .. } if self.server.is_none() => {
+                self.reconnect_after(index, SECOND);
+            }
+            Activity::Starting | Activity::Exchanging { .. } => {
+                let (session, worker) = (SessionId(self.sessions.len() as u64), WorkerId(index as u32));
+                let (process, is_loading) =
+                    (site.process_number, site.process.activity == Activity::Starting);
+                site.session = Some(session);
+                self.sessions.push(index);
+                // It is not delayed, since a handshake keeps it from overtaking the site's previous request to join.
+                self.coordinate(Event::WorkerJoined { session, worker, process, is_loading });
+            }
+            // A site rejoins only with its next request.
+            Activity::Off | Activity::Training | Activity::Left => {}
+        }
+    }
+
+    /// Sends a message to the coordinator, unless the site has no connection.
+    pub(super) fn say(&mut self, site: usize, event: impl FnOnce(SessionId) -> Event) {
+        if let Some(session) = self.sites[site].session {
+            self.send_to_server(Stream::Up(session, None), ToServer::Coordinator(event(session)));
+        }
+    }
+
+    pub(super) fn receive(&mut self, site: usize, session: SessionId, message: ToSite) {
+        if self.sites[site].session != Some(session) {
+            return;
+        }
+        match message {
+            ToSite::Reply(shard, reply) => self.shard_replied(site, shard.index(), reply),
+            ToSite::Control(body, lineage, incarnation) => match *body {
+                Body::Welcome(welcome) => self.welcomed(site, &welcome, (lineage, incarnation)),
+                Body::Answer { number, .. } => match self.sites[site].process.activity {
+                    Activity::Validating { is_final } if number == 1 => self.validated(site, is_final),
+                    _ => {}
+                },
+                Body::Refused(Reject::Revoked) => {
+                    self.disconnect(site, Disconnect::Closed);
+                    self.restart_process(site, None);
+                }
+                Body::Refused(reason) => self.turned_away(site, &reason),
+                _ => {}
+            },
+        }
+    }
+
+    fn turned_away(&mut self, site: usize, reason: &Reject) {
+        use Reject::{Ended, LeaseExpired, NotAdmitted, StaleIncarnation, Stalled};
+        match reason {
+            // The coordinator is about to give the reason.
+            StaleIncarnation { .. } | NotAdmitted { .. } => {}
+            Ended | LeaseExpired { .. } | Stalled { .. } => {
+                self.disconnect(site, Disconnect::Closed);
+                self.reconnect_after(site, REJOIN_PAUSE);
+            }
+            _ => panic!("site {site} fails: {reason}"),
+        }
+    }
+
+    fn welcomed(&mut self, index: usize, welcome: &Welcome, admitted: (Lineage, Incarnation)) {
+        assert_eq!(welcome.validates_only, self.config.sites[index].kind == SiteKind::Validator);
+        let (site, mut effects) = (&mut self.sites[index], Vec::new());
+        site.admitted = Some(admitted);
+        let event = worker::Event::Admitted { lineage: admitted.0, next: welcome.next, from_copies: false };
+        site.process.core.handle(event, &mut effects);
+        if site.process.activity == Activity::Starting {
+            self.say(index, |session| Event::WorkerLoaded { session });
+            return self.request(index, worker::Event::Pull);
+        }
+        if let Some(question) = site.process.validation.clone() {
+            self.say(index, |session| Event::Asked { session, number: 0, question });
+        }
+        if self.sites[index].process.core.is_done() {
+            self.say(index, |session| Event::WorkerDone { session });
+        }
+        self.follow(index, effects);
+    }
+
+    fn request(&mut self, index: usize, event: worker::Event) {
+        let (process, mut effects) = (&mut self.sites[index].process, Vec::new());
+        let pushed = matches!(event, worker::Event::Push { .. }).then(|| process.core.step());
+        process.activity = Activity::Exchanging { pushed };
+        process.core.handle(event, &mut effects);
+        match self.sites[index].session {
+            Some(_) => self.follow(index, effects),
+            None => self.reconnect_after(index, 0),
+        }
+    }
+
+    fn shard_replied(&mut self, index: usize, shard: usize, reply: shard::Reply) {
+        let process = &mut self.sites[index].process;
+        let reply = match reply {
+            shard::Reply::Held { sequence, .. } => Reply::Held { sequence },
+            shard::Reply::Settled { sequence, outcome } => Reply::Settled { sequence, outcome },
+            shard::Reply::Finished { .. } => Reply::Finished,
+            shard::Reply::Values { step, snapshot, have, clients, .. } => {
+                for (part, elements) in snapshot.changed_since(have, &[]) {
+                    let slice = self.slices.of(shard).iter().find(|slice| slice.part == part);
+                    let place = slice.expect("a shard sends its own slices").flat.clone();
+                    process.parameters[place].copy_from_slice(&elements);
+                }
+                Reply::Values { step, version: snapshot.version, clients }
+            }
+            shard::Reply::CollectResiduals { checkpoint, next, all } => {
+                Reply::CollectResiduals { checkpoint, next, all }
+            }
+            shard::Reply::Rejected { reason, .. } => return self.turned_away(index, &reason),
+            other => panic!("site {index} did not ask for {other:?}"),
+        };
+        let mut effects = Vec::new();
+        process.core.handle(worker::Event::Reply { shard, reply }, &mut effects);
+        self.follow(index, effects);
+    }
+
+    fn follow(&mut self, index: usize, effects: Vec<Effect>) {
+        for effect in effects {
+            let Process { core, activity, parameters, .. } = &self.sites[index].process;
+            match effect {
+                Effect::Send { shard, push, pull } => self.send_request(index, shard, (push, pull)),
+                Effect::SendResiduals { shard, checkpoint, of, .. } => {
+                    self.send_residuals(index, shard, checkpoint, of)
+                }
+                Effect::Ready { step } if *activity == (Activity::Exchanging { pushed: Some(step) }) => {
+                    self.counts.add("updates sent again", 1);
+                    self.push(index);
+                }
+                Effect::Ready { .. } => self.validate(index, false),
+                Effect::Finished if core.is_done() => {
+                    assert_eq!(parameters, self.oracle.model(), "the final model of site {index}");
+                    self.validate(index, true);
+                }
+                Effect::Finished => self.ask_for_result(index),
+                _ => {}
+            }
+        }
+    }
+
+    fn validate(&mut self, index: usize, is_final: bool) {
+        let process = &mut self.sites[index].process;
+        let version = match AckPolicy::of(&self.plan) {
+            AckPolicy::HeldInRound => process.core.step().0,
+            _ => process.core.version().unwrap_or_default().0,
+        };
+        let round = Some(version).filter(|_| !is_final);
+        let metrics = metrics(index, round, &process.parameters);
+        let question =
+            Question::Validated { round, examples: self.config.sites[index].examples.into(), metrics };
+        (process.activity, process.validation) = (Activity::Validating { is_final }, Some(question.clone()));
+        self.say(index, |session| Event::Asked { session, number: 1, question });
+    }
+
+    /// Continues after the coordinator has recorded a validation, or the connection has broken.
+    fn validated(&mut self, index: usize, is_final: bool) {
+        let (site, config) = (&mut self.sites[index], &self.config.sites[index]);
+        let (client, step) = (ClientId(index as u32), site.process.core.step());
+        if is_final {
+            site.process.activity = Activity::Left;
+            let report = WorkerReport { finished: true, ..WorkerReport::default() };
+            self.say(index, |session| Event::WorkerLeft { session, report });
+            self.disconnect(index, Disconnect::Closed);
+        } else if config.kind == SiteKind::Validator {
+            self.say(index, |session| Event::Dropped { session, client, step });
+            self.request(index, worker::Event::Pull);
+        } else if site.epochs_done < site.epochs {
+            site.process.activity = Activity::Training;
+            let duration = config.epoch_us / 2 + self.net.rng.below(config.epoch_us / 2);
+            self.net.after(duration, Happening::Trained { site: index, process: site.process_number });
+        } else {
+            self.oracle.ran_out_of_epochs(index);
+            self.ask_for_result(index);
+        }
+    }
+
+    fn ask_for_result(&mut self, site: usize) {
+        self.say(site, |session| Event::WorkerDone { session });
+        self.request(site, worker::Event::Result);
+    }
+
+    pub(super) fn trained(&mut self, index: usize, process: u32) {
+        let (site, config) = (&mut self.sites[index], &self.config.sites[index]);
+        if site.process_number != process {
+            return;
+        }
+        let flaw = config.flaw.as_ref().filter(|(_, epochs)| epochs.contains(&site.epochs_done));
+        let flaw = flaw.map(|(flaw, _)| *flaw);
+        site.epochs_done += 1;
+        site.process.update = Some(Update::drawn(&mut self.net.rng, flaw, &site.process.parameters));
+        if flaw == Some(Flaw::NoticedNan) {
+            let (client, step) = (ClientId(index as u32), site.process.core.step());
+            self.say(index, |session| Event::NonFinite { session, client, step });
+            return self.request(index, worker::Event::Pull);
+        }
+        self.push(index);
+    }
+
+    fn push(&mut self, site: usize) {
+        let examples = self.config.sites[site].examples;
+        let work = Work { client: ClientId(site as u32), examples, work: examples.into(), loss: 1.0 };
+        self.request(site, worker::Event::Push { work, pull: true });
+    }
+}

@@ -1,0 +1,74 @@
+//! Sends a site's requests to the shards.
+
+use windlass_common::ids::{MembershipVersion, ShardId, WorkerId};
+use windlass_common::wire::{self, Codec};
+use windlass_ps_core::SessionId;
+use windlass_ps_core::shard::{Event, Request, ResidualsPart, ResidualsSent};
+use windlass_worker_core::{Pull, Push, ResidualVersion, Work};
+
+use crate::sim::study::network::{Stream, ToServer};
+use crate::sim::study::world::{RUN, World, part_of};
+
+impl World<'_> {
+    pub(super) fn send_request(
+        &mut self,
+        index: usize,
+        shard: usize,
+        (push, pull): (Option<Push>, Option<Pull>),
+    ) {
+        let (site, worker) = (&self.sites[index], WorkerId(index as u32));
+        let (Some(session), Some((lineage, incarnation))) = (site.session, site.admitted) else { return };
+        let push = push.map(|Push { sequence, step, base, work }| {
+            let update = site.process.update.as_ref().expect("a site trains before it pushes");
+            self.oracle.sent(worker, sequence, update);
+            let Work { client, examples, work, loss } = work;
+            let parts = Vec::from_iter(self.slices.of(shard).iter().map(|slice| slice.part));
+            let (rate, codec) = (None, self.plan.codecs.push);
+            let (payload_bytes, _) = codec.payload_bytes(parts.iter().map(|part| part.values));
+            let push = wire::Push {
+                sequence,
+                step,
+                base,
+                client,
+                examples,
+                work,
+                loss,
+                rate,
+                codec,
+                parts,
+                payload_bytes,
+            };
+            (push, part_of(&self.slices, shard, &update.elements))
+        });
+        let pull = pull.map(|Pull { step, have }| wire::Pull {
+            step,
+            have,
+            slices: Vec::new(),
+            codec: Codec::F32,
+            in_place: false,
+        });
+        let membership = MembershipVersion(0);
+        let request = Request { session, run: RUN, lineage, worker, membership, incarnation, push, pull };
+        self.send_to_shard(session, shard, Event::Request(request));
+    }
+
+    /// Updates are never really compressed, so a site has no residuals. A checkpoint still waits for its answer.
+    pub(super) fn send_residuals(
+        &mut self,
+        index: usize,
+        shard: usize,
+        checkpoint: u64,
+        of: ResidualVersion,
+    ) {
+        let (site, worker) = (&self.sites[index], WorkerId(index as u32));
+        let (Some(session), Some((lineage, incarnation))) = (site.session, site.admitted) else { return };
+        let part = if of == ResidualVersion::GoneOn { ResidualsPart::GoneOn } else { ResidualsPart::All };
+        let sent = ResidualsSent { session, run: RUN, lineage, worker, incarnation, checkpoint, part };
+        self.send_to_shard(session, shard, Event::ResidualsSent(sent));
+    }
+
+    fn send_to_shard(&mut self, session: SessionId, shard: usize, event: Event<Vec<f32>>) {
+        let shard = ShardId(shard as u32);
+        self.send_to_server(Stream::Up(session, Some(shard)), ToServer::Shard(shard, event));
+    }
+}

@@ -1,0 +1,32 @@
+//! Makes up what a site computes: its updates and its metrics.
+
+use windlass_common::rng::Rng;
+
+use super::config::{Flaw, PARAMETERS};
+
+/// What a site has computed in an epoch.
+#[derive(Clone, Debug)]
+pub(super) struct Update {
+    pub(super) elements: Vec<f32>,
+    pub(super) flaw: Option<Flaw>,
+    pub(super) computed_on: Vec<f32>,
+}
+
+impl Update {
+    /// The norms of healthy updates differ by a factor of less than 3.
+    pub(super) fn drawn(rng: &mut Rng, flaw: Option<Flaw>, parameters: &[f32]) -> Self {
+        let scale = if flaw == Some(Flaw::Outsized) { 1e9 } else { 1.0 };
+        let element = |_| (0.5 + rng.unit() as f32) * if rng.below(2) == 0 { scale } else { -scale };
+        let mut elements = Vec::from_iter((0..PARAMETERS).map(element));
+        if flaw == Some(Flaw::Nan) {
+            elements[rng.below(PARAMETERS as u64) as usize] = f32::NAN;
+        }
+        Self { elements, flaw, computed_on: parameters.to_vec() }
+    }
+}
+
+/// What a site reports for the model of a round, or for the final model. The loss tells which model it has evaluated.
+pub(super) fn metrics(site: usize, round: Option<u64>, parameters: &[f32]) -> Vec<(String, f64)> {
+    let accuracy = 0.1 * round.unwrap_or(9) as f64 + 0.003 * site as f64;
+    vec![("accuracy".into(), accuracy), ("loss".into(), parameters[0].into())]
+}

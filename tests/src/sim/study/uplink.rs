@@ -1,0 +1,72 @@
+//! Plays the part of a combiner's uplink, and of the server above it.
+
+use windlass_common::ids::Step;
+use windlass_ps_core::coordinator::{Event, GlobalModel, Readiness};
+
+use super::config::{PARAMETERS, SECOND};
+use super::network::{Happening, ToServer, ToUplink};
+use super::world::World;
+
+/// What a combiner's host knows.
+#[derive(Debug, Default)]
+pub(super) struct Uplink {
+    readiness: Readiness,
+    /// The last round that the combiner has closed.
+    closed: Option<u64>,
+    state: State,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+enum State {
+    /// It is no member of the study above.
+    #[default]
+    Away,
+    /// It waits for the server above.
+    Pulling,
+    /// It waits for the combiner to close this round.
+    Training(u64),
+}
+
+impl World<'_> {
+    pub(super) fn tell_uplink(&mut self, message: ToUplink) {
+        match message {
+            ToUplink::Readiness(readiness) => self.server().uplink.readiness = readiness,
+            ToUplink::Closed { round } => self.server().uplink.closed = Some(round),
+            ToUplink::Pulled => self.install_upstream_model(),
+        }
+        let Uplink { readiness, closed, state } = self.server().uplink;
+        match (state, readiness) {
+            // The server above may restart and repeat the round, or go through rounds without this combiner.
+            (State::Training(round), _) if closed == Some(round) => self.pull_upstream(&[0, 1, 1, 1, 1, 2]),
+            (State::Away, Readiness::Ready | Readiness::Finished) => self.pull_upstream(&[0, 0, 0, 1]),
+            (State::Training(_), Readiness::Finished) => self.pull_upstream(&[self.config.rounds]),
+            (State::Training(_), Readiness::Waiting) => self.server().uplink.state = State::Away,
+            _ => {}
+        }
+    }
+
+    /// Asks the server above for a model. It has closed one of these numbers of rounds by then.
+    fn pull_upstream(&mut self, rounds: &[u64]) {
+        let rounds = if self.config.is_calm { &[] } else { rounds };
+        let has_closed = Some(self.upstream_round) == self.server().uplink.closed;
+        let chosen = rounds.get(self.net.rng.below(rounds.len().max(1) as u64) as usize);
+        self.upstream_round += chosen.copied().unwrap_or(has_closed.into());
+        self.server().uplink.state = State::Pulling;
+        let delay = if self.net.rng.below(10) == 0 { SECOND } else { self.net.delay() };
+        self.net.after(delay, Happening::Server(self.lineage, ToServer::Uplink(ToUplink::Pulled)));
+    }
+
+    fn install_upstream_model(&mut self) {
+        let number = self.upstream_round.min(self.config.rounds);
+        let round = Some(number).filter(|&round| round < self.config.rounds);
+        let uplink = &mut self.server().uplink;
+        uplink.state = round.map_or(State::Pulling, State::Training);
+        if round.is_none() || round != uplink.closed {
+            let parameters =
+                Vec::from_iter((0..PARAMETERS).map(|index| (10 * number + 1) as f32 + index as f32));
+            self.oracle.offer(round, &parameters);
+            let model = GlobalModel { round: round.map(Step), parameters, state: Vec::new() };
+            self.coordinate(Event::Install(Box::new(model)));
+        }
+    }
+}
