@@ -240,7 +240,7 @@ impl Rounds {
         }
         let mut has_changed = false;
         for task in open.tasks.iter_mut().filter(|t| !is_member(t.worker)) {
-            if open.dropped.contains(&task.client) || open.away.contains(&task.client) {
+            if open.dropped.contains(&task.client) {
                 continue;
             }
             let host = hosts.of(task.client);
@@ -248,6 +248,8 @@ impl Rounds {
                 open.away.insert(task.client);
                 continue;
             }
+            // A federation gives up a site that withdraws before its clients are assigned to others.
+            open.away.remove(&task.client);
             task.worker = match self.fedavg.hosting {
                 Hosting::Fixed => host,
                 Hosting::Balanced => {
