@@ -56,17 +56,14 @@ impl World<'_> {
         self.net.after(delay, Happening::Server(self.lineage, ToServer::Uplink(ToUplink::Pulled)));
     }
 
+    /// A round that the combiner has closed is installed again, as when the uplink has yet to hear of that.
     fn install_upstream_model(&mut self) {
         let number = self.upstream_round.min(self.config.rounds);
         let round = Some(number).filter(|&round| round < self.config.rounds);
-        let uplink = &mut self.server().uplink;
-        uplink.state = round.map_or(State::Pulling, State::Training);
-        if round.is_none() || round != uplink.closed {
-            let parameters =
-                Vec::from_iter((0..PARAMETERS).map(|index| (10 * number + 1) as f32 + index as f32));
-            self.oracle.offer(round, &parameters);
-            let model = GlobalModel { round: round.map(Step), parameters, state: Vec::new() };
-            self.coordinate(Event::Install(Box::new(model)));
-        }
+        self.server().uplink.state = round.map_or(State::Pulling, State::Training);
+        let parameters = Vec::from_iter((0..PARAMETERS).map(|index| (10 * number + 1) as f32 + index as f32));
+        self.oracle.offer(round, &parameters);
+        let model = GlobalModel { round: round.map(Step), parameters, state: Vec::new() };
+        self.coordinate(Event::Install(Box::new(model)));
     }
 }
