@@ -31,6 +31,8 @@ pub fn plan(model: &str, workers: u32, pushes: u64) -> anyhow::Result<Plan> {
     let variables = models::by_name(model)?.variables();
     Ok(Plan {
         format: FORMAT,
+        aggregation: Default::default(),
+        study: None,
         name: "benchmark".into(),
         seed: 1,
         mode: Mode::Async { scaling: StalenessScaling::None, compensation: None, in_flight: 1 },

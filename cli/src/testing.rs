@@ -15,6 +15,8 @@ use crate::config::{ModelSpec, RunConfig};
 pub(crate) fn plan_of_model(model: &str, servers: u32, shards_per_server: u32) -> Plan {
     let plan = Plan {
         format: FORMAT,
+        aggregation: Default::default(),
+        study: None,
         name: "run".into(),
         seed: 1,
         mode: Mode::Sync { backup: 0 },
@@ -79,6 +81,7 @@ pub(crate) fn script_plan(flags: &str, share: &str) -> Plan {
 /// A status in training; 100 examples are a step, and each example is 4 bytes on the wire.
 pub(crate) fn status(examples: u64, target: u64) -> Status {
     Status {
+        sites: Vec::new(),
         phase: Phase::Training,
         membership: MembershipVersion(1),
         examples: Examples(examples),

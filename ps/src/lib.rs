@@ -9,6 +9,7 @@ mod run;
 mod runtime;
 mod server;
 mod shard;
+pub mod study;
 
 pub use checkpoint::beginning::{Progress, begin_with};
 pub use checkpoint::place::{

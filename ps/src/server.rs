@@ -137,7 +137,7 @@ fn serve_at<'a>(
                 coordinator_server::coordinate(
                     &endpoint,
                     LocalShards::new(ServerId(0), update_pool),
-                    coordinator,
+                    (coordinator, None),
                     interrupted,
                 )
                 .await?

@@ -26,6 +26,8 @@ const OFTEN: Duration = Duration::from_millis(100);
 fn plan() -> Plan {
     Plan {
         format: FORMAT,
+        aggregation: Default::default(),
+        study: None,
         name: "scripted".into(),
         seed: 1,
         mode: Mode::Async { scaling: StalenessScaling::None, compensation: None, in_flight: 1 },
@@ -94,6 +96,7 @@ impl Control {
         let (servers, next, clients) = (Vec::new(), Resume::default(), Vec::new());
         let checkpoints = "checkpoints".to_owned();
         self.say(Body::Welcome(Welcome {
+            validates_only: false,
             stage: Default::default(),
             plan,
             plan_hash,

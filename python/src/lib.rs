@@ -43,6 +43,8 @@ create_exception!(
     "The run has rolled back, and this process has to restart."
 );
 
+create_exception!(windlass, StudyComplete, RunEnded, "A site has missed the end of its study.");
+
 /// Bytes by rank, with `None` for a worker that has none.
 type ByRank<'py> = Vec<Option<Bound<'py, PyBytes>>>;
 
@@ -92,6 +94,7 @@ fn exception(error: &ClientError) -> PyErr {
         | ClientError::Forked { .. }
         | ClientError::Plan(_)
         | ClientError::PlanHash => Refused::new_err(text),
+        _ if error.is_study_complete() => StudyComplete::new_err(text),
         ClientError::RolledBack => RolledBack::new_err(text),
         _ => RunEnded::new_err(text),
     }
@@ -587,6 +590,39 @@ impl Client {
         self.plan.is_federation()
     }
 
+    /// This worker's number in the run. A site's rank is 0 instead.
+    fn worker(&self) -> u32 {
+        self.worker.0
+    }
+
+    /// Whether this worker is a site that only evaluates the global model.
+    fn validates_only(&self, py: Python<'_>) -> PyResult<bool> {
+        self.call(py, |joined| Ok(joined.client.validates_only()))
+    }
+
+    /// Reports the metrics of the final model, or of the one that was pulled last.
+    fn report_validation(
+        &self,
+        py: Python<'_>,
+        examples: u64,
+        metrics: BTreeMap<String, f64>,
+        is_final: bool,
+    ) -> PyResult<()> {
+        self.call(py, |joined| {
+            joined.client.report_validation(examples, metrics.into_iter().collect(), is_final)
+        })
+    }
+
+    /// Whether the server of a study has rejected an update of this site since the last call.
+    fn take_rejection(&self) -> bool {
+        self.watch.take_rejection()
+    }
+
+    /// Whether an update of this site has missed its round's deadline since the last call.
+    fn take_lateness(&self) -> bool {
+        self.watch.take_lateness()
+    }
+
     /// Records that training starts waiting for a background push.
     fn catch_up(&self) {
         self.timeline.catches_up(Instant::now());
@@ -652,6 +688,7 @@ fn _windlass(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("Refused", py.get_type::<Refused>())?;
     module.add("RunEnded", py.get_type::<RunEnded>())?;
     module.add("RolledBack", py.get_type::<RolledBack>())?;
+    module.add("StudyComplete", py.get_type::<StudyComplete>())?;
     module.add_function(wrap_pyfunction!(partition_examples, module)?)?;
     module.add_class::<Group>()?;
     module.add_class::<Residuals>()?;

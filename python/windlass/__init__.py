@@ -52,6 +52,7 @@ def join(
     examples: int = 0,
     optimizer: str | None = None,
     evaluate: Callable[[list[Any]], Any] | None = None,
+    validate: Callable[[list[Any]], Any] | None = None,
 ) -> Run:
     """Joins the run with a set of named arrays, which all workers then train together.
 
@@ -68,6 +69,9 @@ def join(
             `Run.push` with gradients. Without it, update the arrays yourself and call `Run.share`.
         evaluate: A function that takes the list of arrays and returns an accuracy or a dict of metrics.
             A separate process calls it during training.
+        validate: In fedavg and fedbuff, a function that takes the list of arrays and returns its metrics on
+            this worker's held-out data, together with the number of examples: `{"accuracy": 0.9}, 500`. It is
+            called on every global model before local training, and on the final one.
 
     Returns:
         This worker's handle to the run.
@@ -84,4 +88,4 @@ def join(
             (w,) = run.share([w - 0.1 * gradient(w, x, y)], examples=len(x))
         (w,) = run.finish()
     """
-    return Run(named, examples=examples, optimizer=optimizer, evaluate=evaluate)
+    return Run(named, examples=examples, optimizer=optimizer, evaluate=evaluate, validate=validate)

@@ -1,6 +1,11 @@
-"""What a site of a federation does when it cannot contribute to a round."""
+"""What a site of a federation does besides training."""
 
-from ._errors import warn
+import sys
+from collections.abc import Callable, Mapping
+from typing import Any, NoReturn
+
+from . import _random
+from ._errors import note, refused, warn
 from ._windlass import Client
 
 
@@ -11,3 +16,30 @@ def discard_update(run: Client, client: int) -> None:
         hint="lower the learning rate, or check the data for NaN",
     )
     run.drop_non_finite(client)
+
+
+def report_validation(run: Client, validate: Callable[[], Any], is_final: bool) -> None:
+    """Calls a script's `validate=` and sends its result, without changing training's random numbers."""
+    with _random.preserved():
+        result = validate()
+    try:
+        metrics, count = result
+        named = metrics if isinstance(metrics, Mapping) else {"accuracy": metrics}
+        numbers, examples = {str(name): float(value) for name, value in named.items()}, int(count)
+        is_valid = isinstance(result, tuple | list) and examples == count >= 0
+    except (TypeError, ValueError):
+        is_valid = False
+    if not is_valid:
+        raise refused(
+            "validate= must return the metrics and the number of examples",
+            hint='for example, return {"accuracy": correct / total, "loss": loss}, total',
+        )
+    if not 0 <= numbers.get("accuracy", 0) <= 1:
+        warn("validate= returned an accuracy outside [0, 1], which is ignored", hint="return a fraction")
+    run.report_validation(examples, numbers, is_final)
+
+
+def exit_after_study() -> NoReturn:
+    """Ends a script that has come too late to get a model from the server."""
+    note("the study ended while the script was starting, so it exits without training")
+    sys.exit(0)

@@ -17,8 +17,9 @@ from numpy.typing import NDArray
 
 from . import _errors, _exit, _watchdog
 from ._errors import refused, with_hint
+from ._federation import exit_after_study
 from ._sources import record_user_modules
-from ._windlass import Client, Refused, WindlassError
+from ._windlass import Client, Refused, StudyComplete, WindlassError
 
 FEDERATED_MODES = ("fedavg", "fedbuff", "fedasync")
 
@@ -90,6 +91,9 @@ class Launcher:
         self.all_gpus: str | None = hello["all_gpus"]
         # Whether the run may start from the parameters of this process.
         self._sends_parameters: bool = hello["sends_parameters"]
+        # Whether this process is a site of a study, and whether it only runs for `windlass describe`.
+        self.is_site: bool = hello["is_site"]
+        self.is_described = self.is_site and self._sends_parameters
         self.has_joined = False
 
     @property
@@ -174,6 +178,11 @@ class Launcher:
                 "a script that calls train_clients() can join a run only once",
                 hint="start a new run with `windlass train --init-from RUN`",
             )
+        if self.is_site and options.get("share") != "updates":
+            raise refused(
+                "a site cannot use train_clients(), a Flower app or a process group",
+                hint="train one model in the script's own loop, with a join() or windlass.keras.Share",
+            )
         self.has_joined = True
         record_user_modules()
         model = {"variables": variables, "untrained": untrained, "state_bytes": len(state)}
@@ -183,7 +192,12 @@ class Launcher:
         if "refused" in reply:
             raise Refused(reply["refused"])
         is_rank = "process_group_timeout_s" in options
-        client = Client(variables=variables, untrained=untrained, is_rank=is_rank, **reply["admitted"])
+        try:
+            client = Client(variables=variables, untrained=untrained, is_rank=is_rank, **reply["admitted"])
+        except StudyComplete:
+            if not self.is_site:
+                raise
+            exit_after_study()
         _exit.install_hooks()
         return client
 

@@ -76,6 +76,10 @@ class Replica(abc.ABC):
         """Returns the contents of the model file."""
         return self.read_all()
 
+    def saved_names(self) -> dict[str, str]:
+        """Returns the name of the tensor behind each key of `state_dict`, where `kinds` has it."""
+        return {name: name for name in self.kinds()}
+
     def shared_state(self) -> Any:
         """Returns what a restart needs besides the tensors, such as optimizer state, for `_tree.dumps`.
 

@@ -78,6 +78,7 @@ class Run:
         examples: int = 0,
         optimizer: str | None = None,
         evaluate: Callable[[Arrays], Any] | None = None,
+        validate: Callable[[Arrays], Any] | None = None,
     ) -> None:
         if not named:
             raise refused("there are no parameters to train", hint="pass at least one array to join()")
@@ -114,6 +115,9 @@ class Run:
             examples=examples or total,
             own_examples=own if examples in (0, total) else -(-examples // link.size),
             evaluate=None if evaluate is None else lambda: evaluate(list(replica.arrays.values())),
+            validate=None
+            if validate is None
+            else lambda: validate([a.copy() for a in replica.arrays.values()]),
             optimizer=None if optimizer is None else ServerOptimizer(optimizer, {}),
         )
         self._strategy.prepare()

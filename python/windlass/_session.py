@@ -10,11 +10,12 @@ from typing import Any
 
 from . import _exit, _model_file, _partition, _random, _tree
 from ._connection import Connection, ServerOptimizer
-from ._errors import refused
+from ._errors import refused, warn
 from ._launcher import Launcher, launcher
 from ._layout import Flat
 from ._replica import Replica
-from ._strategies import Average, Gradients, Skipped, Strategy, Updates
+from ._strategies import Average, Gradients, Site, Skipped, Strategy, Updates
+from ._strategies.base import STATE_DICT_FILE
 from ._strategies.checkpoint import FINAL_STATE_FILE
 from ._variables import Variables
 from ._windlass import Refused, WindlassError
@@ -69,6 +70,7 @@ def begin(
     examples: int = 0,
     own_examples: int = 0,
     evaluate: Callable[[], Any] | None = None,
+    validate: Callable[[], Any] | None = None,
     optimizer: ServerOptimizer | None = None,
     resume: bool = True,
 ) -> Strategy:
@@ -83,12 +85,29 @@ def begin(
         own_examples: In federated modes, the examples after which this worker's round ends. It is 0 if
             the adapter calls `Strategy.end_epoch`.
         evaluate: Evaluates the replica, after the parameters to evaluate have been written into it.
+        validate: Evaluates the replica on held-out data, whenever it holds a new global model.
         optimizer: What the servers run, if `share` is "gradients".
         resume: Whether completed work is skipped after a restart.
     """
     global _connection, _latest
     if log_as_rank is not None:
         check_single_process("join")
+    link = launcher()
+    assert link is not None
+    if link.is_site and _latest is not None:
+        raise refused(
+            "a site can train only once, since the rounds of its study continue for the other sites",
+            hint="use a single join() or fit(), and run any further training in a new study",
+        )
+    if link.is_site and evaluate is not None:
+        evaluate = None
+        warn(
+            "evaluate= has no effect in a study",
+            hint="pass validate= to evaluate each global model at the site",
+        )
+    if validate is not None and link.mode not in ("fedavg", "fedbuff"):
+        validate = None
+        warn(f"validate= has no effect with `--mode {link.mode}`", hint="pass evaluate= for this mode")
     if (previous := current()) is not None:
         previous.finish()
     starting_digest = _tree.digest(replica.read_all().values())
@@ -100,12 +119,12 @@ def begin(
             hint='pass share="updates" to every join()',
         )
     training = 0 if _latest is None else _latest.progress.training + 1
-    kind = _STRATEGIES[share]
+    kind = Site if link.is_site else _STRATEGIES[share]
     if training == 0:
         kind.load_restart_point(_connection, starting_digest, resume)
     is_skipped = _connection.is_stopped or training < _connection.resumed_training
     _latest = (Skipped if is_skipped else kind)(_connection, replica, training)
-    _latest.epoch_examples = own_examples
+    _latest.epoch_examples, _latest.validate = own_examples, validate
     _latest.start()
     return _latest
 
@@ -134,6 +153,8 @@ def _connect(
         options["optimizer"] = optimizer.spec
     if share != "average":
         options["updates"] = _update_rules(variables, optimizer)
+    if link.is_described:
+        options["saved"] = _save_other_tensors(link, replica, variables)
     untrained = "" if share == "average" else variables.omitted_digest(replica)
     client = link.join(
         variables.declared, variables.pieces(replica), untrained, _tree.dumps(state), **options
@@ -143,6 +164,14 @@ def _connect(
     connection = Connection(link, client, variables, share, optimizer)
     connection.watch_run()
     return connection
+
+
+def _save_other_tensors(link: Launcher, replica: Replica, variables: Variables) -> dict[str, str]:
+    """Writes the part of the model file that a server does not train. Returns the variables of the rest."""
+    saved = {key: name for key, name in replica.saved_names().items() if name in variables.places}
+    others = {key: array for key, array in replica.state_dict().items() if key not in saved}
+    _model_file.write(link.directory / STATE_DICT_FILE, others)
+    return saved
 
 
 def _load_initial_model(link: Launcher, replica: Replica, variables: Variables, path: Path) -> None:

@@ -7,7 +7,7 @@ export CARGO_PROFILE_RELEASE_LTO=off
 # Every release build selects the same packages. Another selection would enable other features of the dependencies,
 # and cargo would rebuild most of them.
 release=(--config tests/process/lines.toml --release --locked)
-products=(-p windlass-transport -p windlass-process -p windlass-ps -p windlass-models -p windlass-worker -p windlass
+products=(-p windlass-study -p windlass-transport -p windlass-process -p windlass-ps -p windlass-models -p windlass-worker -p windlass
     -p windlass-python)
 everything=("${release[@]}" "${products[@]}" -p windlass-process-tests -p windlass-released)
 

@@ -12,8 +12,9 @@ from pathlib import Path
 
 import pytest
 
-pytest.register_assert_rewrite("workspace")
+pytest.register_assert_rewrite("studies", "workspace")
 
+from studies import Study  # noqa: E402
 from workspace import Workspace  # noqa: E402, because assertions are rewritten on import
 
 os.environ.setdefault("KERAS_BACKEND", "torch")
@@ -49,3 +50,9 @@ def workspace(tmp_path: Path) -> Iterator[Workspace]:
     """An empty directory to run commands in. Processes started there end with the test."""
     with Workspace(tmp_path) as workspace:
         yield workspace
+
+
+@pytest.fixture
+def study(workspace: Workspace) -> Study:
+    """A study on the loopback interface, which has not been served yet."""
+    return Study(workspace)

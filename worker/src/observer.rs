@@ -267,7 +267,7 @@ async fn join(
     within: Duration,
     patience: Patience,
 ) -> Result<(Endpoint, ControlStream), ClientError> {
-    if identity.role() != Role::Observer {
+    if !matches!(identity.role(), Role::Observer | Role::Viewer(_)) {
         return Err(ClientError::WrongRole { expected: "an observer", found: identity.role() });
     }
     let endpoint = Endpoint::client(identity, &Limits::default())?;

@@ -17,7 +17,7 @@ use crate::ahead;
 use crate::client::{BlockingClient, ClientError, Describe, JoinOptions, Next, Pushed};
 use crate::data::{self, Early, ExampleStream, Gathered, Owned};
 use crate::emulation::Emulation;
-use crate::federated;
+use crate::federated::{self, Validator};
 use crate::models::{self, Batch, Model};
 use crate::overlap::{Computed, Overlap, Passing};
 
@@ -65,10 +65,13 @@ pub fn train_with(
     });
     let joined = BlockingClient::join_describing(options.join, Some(describe), interrupted);
     let mut client = joined.map_err(failure)?;
-    let trained = model(client.plan())
-        .or_exit(Exit::Input)
-        .and_then(|model| prepare(model, client.plan(), client.worker(), (options.data, begun)))
-        .and_then(|prepared| train_as_planned(&mut client, prepared));
+    let trained = model(client.plan()).or_exit(Exit::Input).and_then(|model| {
+        if client.validates_only() {
+            return validate_only(&mut client, model, options.data);
+        }
+        let prepared = prepare(model, client.plan(), client.worker(), (options.data, begun))?;
+        train_as_planned(&mut client, prepared)
+    });
     match trained {
         Ok(report) => client.leave(report).map_err(failure),
         Err(failure) if failure.exit == Exit::Interrupted && is_elastic(client.plan()) => {
@@ -92,6 +95,23 @@ pub fn train_with(
     }
 }
 
+/// Evaluates the models of a study on all examples of a CSV file, or on the test examples of a directory.
+fn validate_only(
+    client: &mut BlockingClient,
+    mut model: Box<dyn Model>,
+    path: Option<PathBuf>,
+) -> Result<WorkerReport, Failure> {
+    let (plan, path) = (client.plan(), path.unwrap_or_default());
+    let examples =
+        data::test_examples(plan, &path).context("could not load the data").or_exit(Exit::Input)?;
+    if examples.feature_count() != model.input().features {
+        let (found, expected) = (examples.feature_count(), model.input().features);
+        let reason = anyhow!("{} has {found} features, but the model takes {expected}", path.display());
+        return Err(reason).or_exit(Exit::Input);
+    }
+    Validator::new(plan, examples).validate_only(client, &mut *model).map_err(failure)
+}
+
 /// Whether a worker may leave without ending the run.
 fn is_elastic(plan: &Plan) -> bool {
     matches!(plan.cluster.membership, Membership::Elastic { .. })
@@ -99,9 +119,9 @@ fn is_elastic(plan: &Plan) -> bool {
 
 /// Trains in the loop of the plan's mode.
 fn train_as_planned(client: &mut BlockingClient, prepared: Prepared) -> Result<WorkerReport, Failure> {
-    let Prepared { model, data } = prepared;
+    let Prepared { model, data, validator } = prepared;
     match client.plan().mode.local().copied() {
-        Some(work) => federated::train(client, model, data, work),
+        Some(work) => federated::train(client, model, data, work, validator),
         None if client.plan().mode.in_flight() > 1 => {
             let batches = Batches::new(&client.plan().clone(), client, &data)?;
             ahead::steps(client, model, batches)
@@ -234,6 +254,8 @@ pub(crate) fn microseconds(time: Duration) -> u64 {
 struct Prepared {
     model: Box<dyn Model>,
     data: Owned,
+    /// The held-out examples of a site.
+    validator: Option<Validator>,
 }
 
 /// Loads the data, and checks it and the model against the plan. The worker gets its part of the data.
@@ -262,8 +284,9 @@ fn prepare(
         );
         return Err(reason).or_exit(Exit::Input);
     }
+    let validator = plan.study.map(|_| Validator::new(plan, data.test.clone()));
     let data = data::owned(plan, data, worker).or_exit(Exit::Input)?;
-    Ok(Prepared { model, data })
+    Ok(Prepared { model, data, validator })
 }
 
 pub(crate) fn failure(error: ClientError) -> Failure {

@@ -123,6 +123,7 @@ async fn play_coordinator(scene: Arc<Scene>, mut stream: Stream, first: Header, 
 
 fn status() -> Status {
     Status {
+        sites: Vec::new(),
         phase: Phase::Training,
         membership: Default::default(),
         examples: Default::default(),

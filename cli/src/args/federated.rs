@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use windlass_common::duration;
-use windlass_common::plan::{LinkRate, Partition, Sampler, SlowPattern, StepTime};
+use windlass_common::plan::{Aggregate, LinkRate, Partition, Sampler, SlowPattern, StepTime};
 
 use super::values;
 
@@ -69,6 +69,15 @@ pub(crate) struct FederatedFlags {
     /// The default is also uniform for a script that uses --sync-every and does not know the size of its data.
     #[arg(long, alias = "weights", value_name = "RULE", value_enum)]
     pub(crate) client_weighting: Option<WeightingFlag>,
+    /// How to combine a round's updates: mean, median or trimmed:K
+    ///
+    /// median and trimmed:K are unweighted, and work on each parameter separately. trimmed:K omits the K largest and
+    /// the K smallest values. They tolerate faulty clients, but lose much accuracy if the clients' data differ.
+    #[arg(long, value_name = "RULE", default_value_t = Aggregate::Mean)]
+    pub(crate) aggregate: Aggregate,
+    /// Most examples that one update counts for in the mean [default: no limit]
+    #[arg(long, value_name = "N")]
+    pub(crate) weight_max: Option<u32>,
     /// How to assign clients to workers [default: balanced; fixed with --slow-workers or --partition own]
     ///
     /// Scripts require fixed, unless they call train_clients and their clients have no state.

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// The flags on the command line with their values as typed. Aliases appear under the flag's current name.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Given(BTreeMap<String, Vec<String>>);
 
 impl Given {
@@ -38,7 +38,7 @@ impl Given {
     }
 
     /// All values that were typed for the flag.
-    pub(super) fn values(&self, flag: &str) -> &[String] {
+    pub(crate) fn values(&self, flag: &str) -> &[String] {
         self.0.get(flag).map_or(&[], Vec::as_slice)
     }
 
@@ -60,6 +60,11 @@ impl Given {
     /// The flags that were typed, without their dashes.
     pub(crate) fn flags(&self) -> impl Iterator<Item = &str> {
         self.0.keys().map(String::as_str)
+    }
+
+    /// The flags as words of a command line. Each must take a value.
+    pub(crate) fn arguments(&self) -> impl Iterator<Item = String> {
+        self.0.iter().flat_map(|(flag, values)| values.iter().map(move |value| format!("--{flag}={value}")))
     }
 
     /// A copy with only the flags for which `keep` is true.

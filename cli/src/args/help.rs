@@ -5,8 +5,10 @@ use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, Command};
 use windlass_common::exit;
 
+use super::study::{SERVE_CHANGEABLE, SERVE_FIXED, is_listed};
+
 /// The flags that `-h` shows for a command with the training flags. `--help` shows all of them.
-const SHORT_HELP: [(&str, &str); 6] = [
+const SHORT_HELP: [(&str, &str); 7] = [
     (
         "train",
         "model data label-column mode workers servers epochs batch-size lr optimizer clients partition rounds resume run-dir target dashboard",
@@ -16,13 +18,17 @@ const SHORT_HELP: [(&str, &str); 6] = [
         "compare",
         "modes target vary seeds out model data workers epochs batch-size lr clients partition step-time",
     ),
+    (
+        "serve",
+        "address sites rounds init-from model data label-column classes quorum round-deadline upstream dashboard",
+    ),
     ("flower", "run-config clients fraction mode workers resume run-dir dashboard"),
     ("plan", "out table model data mode workers servers epochs batch-size lr"),
     ("machine", "model mode workers batch-size push-codec pull-codec plan"),
 ];
 
 /// The examples that end the help of each command.
-const EXAMPLES: [(&str, &str); 15] = [
+const EXAMPLES: [(&str, &str); 21] = [
     (
         "train",
         "windlass train --model cnn --epochs 2
@@ -37,6 +43,28 @@ const EXAMPLES: [(&str, &str); 15] = [
          srun windlass join runs/mine -- python train.py
          mpirun --bind-to none windlass join runs/digits --mode async
          WINDLASS_RANK=0 windlass join runs/digits --workers 2",
+    ),
+    ("describe", "windlass describe --out first.safetensors -- python train.py"),
+    (
+        "serve",
+        "windlass serve study --init-from first.safetensors --address fl.example.org:7171 --sites 3 --rounds 30
+         windlass serve study --model mlp:4-16-3 --data sample.csv --address fl.example.org:7171 --sites 3 --rounds 30
+         windlass serve north --upstream north.invite --address north.example.org:7171 --sites 2
+         windlass serve study",
+    ),
+    (
+        "invite",
+        "windlass invite study oslo lund turku
+         windlass invite study north --combiner
+         windlass invite study board --viewer",
+    ),
+    ("sites", "windlass sites study"),
+    ("revoke", "windlass revoke study lund"),
+    (
+        "site",
+        "windlass site oslo.invite -- python train.py
+         windlass site oslo.invite --data clinic.csv
+         windlass site oslo.invite --check",
     ),
     (
         "compare",
@@ -145,6 +173,25 @@ fn adapt(command: &str, flag: Arg) -> Arg {
         ("join", "workers") => described(flag, "Number of ranks [default: from srun or mpirun]"),
         ("join", "servers") => described(flag, "Number of ranks that also host a server [default: up to 2]"),
         ("join", "resume" | "run_dir" | "name") => flag.hide(true),
+        ("serve", "mode") => described(flag.default_value("fedavg"), "fedavg or fedbuff [default: fedavg]"),
+        ("serve", "rounds") => described(flag, "Number of rounds, or of server steps in fedbuff; raise it to extend a study"),
+        ("serve", "data") => described(flag, "CSV file with the columns and a few synthetic rows; it is not trained on"),
+        ("serve", "quorum") => {
+            described(flag, "Fewest updates that a round needs [default: a majority of the sites and combiners]")
+        }
+        ("serve", "buffer") => described(flag, "Updates per step in fedbuff [default: --sites]"),
+        ("serve", "join_timeout") => described(
+            flag.default_value("10min"),
+            "How long a quorum waits for the remaining sites before the first round [default: 10min]",
+        ),
+        ("serve", "rejoin_timeout") => {
+            described(flag, "How long a quorum waits for the remaining sites after the server restarts [default: 30s]")
+        }
+        ("serve", "stall_timeout") => described(flag, "How long a site may delay the end of training [default: 10min]"),
+        ("serve", "command") => flag.hide(true),
+        ("serve", _) if flag.get_long().is_some_and(|long| !is_listed(long, SERVE_FIXED) && !is_listed(long, SERVE_CHANGEABLE)) => {
+            flag.hide(true)
+        }
         ("flower", "mode") => flag.default_value("fedavg"),
         ("flower", "clients") => described(flag, "Number of clients (supernodes) [default: 10]"),
         ("flower", "command") => flag.hide(true),

@@ -9,6 +9,7 @@ mod help;
 mod mode;
 mod monitor;
 mod run;
+mod study;
 mod training;
 mod values;
 
@@ -26,6 +27,10 @@ pub(crate) use given::Given;
 pub(crate) use mode::{ModeName, ModeSpec};
 pub(crate) use monitor::{DashboardFlags, DrainFlags, RunFlags, TopFlags, WatchFlags};
 pub(crate) use run::{BenchCommand, FlowerFlags, JoinFlags, LogFlag, PlanFlags, SourceFlags, TrainFlags};
+pub(crate) use study::{
+    DescribeFlags, InviteFlags, RevokeFlags, SERVE_CHANGEABLE, SERVE_FIXED, SERVE_ROOT_ONLY, ServeFlags,
+    SiteFlags, SitesFlags, is_listed,
+};
 pub(crate) use training::{MembershipFlag, TrainingFlags};
 pub(crate) use values::{LearningRate, OrInf};
 
@@ -57,6 +62,27 @@ pub(crate) enum Command {
     Report(ReportFlags),
     /// Run an unmodified Flower app on Windlass servers
     Flower(Box<FlowerFlags>),
+    /// Save a script's initial model, from which `windlass serve` starts a study
+    ///
+    /// Runs the script until it joins. The file contains the model, and none of the script's code or data.
+    Describe(DescribeFlags),
+    /// Run the server of a federated study, or a combiner
+    ///
+    /// The server needs no training data. Repeating the command, with or without its flags, resumes the study.
+    Serve(Box<ServeFlags>),
+    /// Write invitations to a study, which are valid for one week
+    Invite(InviteFlags),
+    /// List the members of a study, with their keys
+    Sites(SitesFlags),
+    /// Remove members from a study, also while it runs
+    ///
+    /// Their contributions to earlier rounds remain in the model.
+    Revoke(RevokeFlags),
+    /// Take part in a study with a script or a CSV file
+    ///
+    /// The site only makes outbound connections, and waits whenever the server is down. Repeating the command rejoins
+    /// the study.
+    Site(SiteFlags),
     /// Reproduce the experiments of a paper
     Reproduce(ReproduceFlags),
     /// Check the flags and write a run's plan without training

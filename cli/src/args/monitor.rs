@@ -77,7 +77,7 @@ pub(crate) struct TopFlags {
 /// `windlass dashboard`
 #[derive(Clone, Debug, Args)]
 pub(crate) struct DashboardFlags {
-    /// A run directory, or a directory of runs
+    /// A run directory, a directory of runs, or a viewer's invitation to a study
     #[arg(value_name = "PATH", default_value = "runs")]
     pub(crate) path: PathBuf,
     /// Write TensorBoard event files for the runs that have none, and exit

@@ -17,6 +17,13 @@ use crate::ui::{print, shell};
 /// # Errors
 /// If the directory does not exist, the address cannot be bound, or an export fails.
 pub(crate) async fn run(flags: DashboardFlags) -> Outcome<()> {
+    if flags.path.is_file()
+        && !flags.export
+        && flags.trace.is_none()
+        && flags.path.extension().is_some_and(|is| is == "invite")
+    {
+        return view(flags).await;
+    }
     let root = flags.path;
     // The default directory may not exist yet, because the first run creates it.
     if !root.is_dir() && (root != Path::new(RUNS) || root.exists()) {
@@ -38,4 +45,18 @@ pub(crate) async fn run(flags: DashboardFlags) -> Outcome<()> {
     print(&format!("{url}\n"))?;
     interrupts.next().await;
     Ok(())
+}
+
+/// Shows a remote study with a viewer's invitation.
+async fn view(flags: DashboardFlags) -> Outcome<()> {
+    let mut interrupts = Interrupts::listen()?;
+    let viewing = async {
+        let mut viewer = dashboard::Viewer::connect(&flags.path).await?;
+        print(&format!("{}\n", dashboard::begin(viewer.directory(), flags.listen, flags.token).await?))?;
+        Err(viewer.follow().await)
+    };
+    tokio::select! {
+        failed = viewing => failed,
+        () = interrupts.next() => Ok(()),
+    }
 }

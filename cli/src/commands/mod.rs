@@ -5,14 +5,18 @@ mod checkpoint;
 mod compare;
 mod completions;
 mod dashboard;
+mod describe;
 mod drain;
 mod eval;
 mod identities;
 mod join;
+mod members;
 mod plan;
 mod predict;
 mod report;
 mod reproduce;
+mod serve;
+mod site;
 mod top;
 mod train;
 mod watch;
@@ -36,6 +40,12 @@ pub(crate) fn run(command: Command, given: Given, started: SystemTime) -> Outcom
         }
         Command::Join(flags) => on_runtime(join::run(&flags, given, started)),
         Command::Compare(flags) => on_runtime(compare::run(*flags, given)),
+        Command::Describe(flags) => on_runtime(describe::run(flags)),
+        Command::Serve(flags) => on_runtime(serve::run(*flags, given)),
+        Command::Invite(flags) => members::invite(&flags),
+        Command::Sites(flags) => members::list(&flags),
+        Command::Revoke(flags) => members::revoke(&flags),
+        Command::Site(flags) => on_runtime(site::run(flags)),
         Command::Report(flags) => report::run(flags),
         Command::Reproduce(flags) => on_runtime(reproduce::run(flags)),
         Command::Plan(flags) => on_runtime(plan::run(&flags, given)),

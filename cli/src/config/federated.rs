@@ -1,13 +1,13 @@
 //! Builds the federated and emulated parts of a plan.
 
 use windlass_common::plan::{
-    Clients, Fedavg, Heterogeneity, Hosting, LocalWork, Partition, Plan, ROUNDS_MAX, Sampler, StragglerWork,
-    Weights,
+    Aggregation, Clients, Fedavg, Heterogeneity, Hosting, LocalWork, Partition, Plan, ROUNDS_MAX, Sampler,
+    StragglerWork, Weights,
 };
 
 use super::model_spec::ModelSpec;
 use super::run_config::RunConfig;
-use crate::args::{HostingFlag, OrInf, StragglerWorkFlag, TrainingFlags, WeightingFlag};
+use crate::args::{HostingFlag, ModeName, OrInf, StragglerWorkFlag, TrainingFlags, WeightingFlag};
 
 /// The default fraction of the clients in a round (McMahan et al. 2017). A script's default is all of them.
 const FRACTION: f64 = 0.1;
@@ -26,6 +26,17 @@ pub(super) fn clients(config: &RunConfig, script: Option<&ModelSpec>) -> Clients
         feature_noise: flags.feature_noise,
         sizes: Vec::new(),
         shared_state: script.is_some_and(|script| script.has_client_state),
+    }
+}
+
+/// How the updates of a round are combined. In a comparison, the other modes ignore these flags.
+pub(super) fn aggregation(config: &RunConfig) -> Aggregation {
+    let flags = &config.settings.federated;
+    match config.settings.mode.name {
+        ModeName::Fedavg => {
+            Aggregation { rule: flags.aggregate, norm_max: None, weight_max: flags.weight_max }
+        }
+        _ => Aggregation::default(),
     }
 }
 

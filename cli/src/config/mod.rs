@@ -13,6 +13,7 @@ mod resume;
 mod rules;
 mod run_config;
 mod settings;
+pub(crate) mod study;
 
 pub(crate) use comparison::Conditions;
 pub(crate) use data::Planned;

@@ -1,5 +1,7 @@
 //! Describes a model that is not built in, as a script or the `--variable` flags declare it.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Deserializer};
 use windlass_common::exit::Exit;
 use windlass_common::layout::{Initial, VALUES_MAX, Variable};
@@ -42,6 +44,8 @@ pub(crate) struct ModelSpec {
     pub(crate) quorum: Option<u32>,
     /// Whether clients have state between rounds, and so must stay on their worker.
     pub(crate) has_client_state: bool,
+    /// For `windlass describe`, the variable behind each name in the script's model file.
+    pub(crate) saved: BTreeMap<String, String>,
     /// Whether the script has an evaluation function.
     pub(crate) evaluates: bool,
     /// If the script has opened a process group, the timeout of its collectives. The variables are then a placeholder.

@@ -3,8 +3,8 @@
 use windlass_common::exit::Exit;
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{
-    Cluster, Codecs, Data, FORMAT, Interval, LocalWork, Membership, Mode, Model, OWN_MODEL, Partition, Plan,
-    Sampler, Stale, Training,
+    Aggregation, Cluster, Codecs, Data, FORMAT, Interval, LocalWork, Membership, Mode, Model, OWN_MODEL,
+    Partition, Plan, Sampler, Stale, Training,
 };
 use windlass_common::schedule::{Schedule, Shape};
 
@@ -44,6 +44,7 @@ impl RunConfig {
             if is_script {
                 // Only the script knows how many clients there are to select from.
                 (fedavg.cohort, fedavg.asked, fedavg.quorum) = (1, 1, 1);
+                checked.aggregation = Aggregation::default();
             }
             if is_script || fedavg.sampler == Sampler::BySize {
                 fedavg.sampler = Sampler::Uniform;
@@ -130,6 +131,8 @@ impl RunConfig {
             format: FORMAT,
             name: name.to_owned(),
             seed: flags.seed,
+            aggregation: federated::aggregation(self),
+            study: None,
             mode,
             cluster: self.cluster(self.servers_for(&model.variables)),
             clients: federated::clients(self, script),

@@ -127,6 +127,8 @@ pub(super) const RULES: &[Rule] = &[
     rule("round-deadline",     All,             ROUNDS,    Keeps(|c, p| rounds(p, |r| r.deadline_ms.map(u128::from) == c.settings.federated.round_deadline.map(|time| time.as_millis())))),
     rule("sampler",            All,             ROUNDS,    Keeps(|c, p| rounds(p, |r| r.sampler == c.settings.federated.sampler))).neutral("uniform"),
     rule("client-weighting",   All,             ROUNDS,    Keeps(|c, p| is_left_to_script(c, "client-weighting") || rounds(p, |r| r.weights == weights(c, None)))).neutral("examples"),
+    rule("aggregate",          All,             ROUNDS,    Keeps(|c, p| c.settings.federated.aggregate == p.aggregation.rule)).neutral("mean"),
+    rule("weight-max",         All,             ROUNDS,    Keeps(|c, p| c.settings.federated.weight_max == p.aggregation.weight_max)),
     rule("hosting",            All,             ROUNDS,    Keeps(|c, p| is_left_to_script(c, "hosting") || rounds(p, |r| r.hosting == hosting(c, None)))),
     rule("local-epochs",       NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.passes))).neutral("1"),
     rule("local-steps",        NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.steps))),

@@ -15,7 +15,7 @@ use crate::ui::pace::Pace;
 
 /// The subscription ends when the run has not been requested for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the first request waits for the coordinator's first status.
 const FIRST_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);

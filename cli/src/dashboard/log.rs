@@ -122,7 +122,8 @@ impl History {
     fn add(&mut self, line: &EventLine, mode: &Mode) {
         let &EventLine { at_us, ref event } = line;
         // Every shard logs every push. Those of shard 0 represent the run.
-        if matches!(event, Event::Applied(push) | Event::Late(push) if push.shard != ShardId(0)) {
+        if matches!(event, Event::Applied(push) | Event::Late(push) | Event::Rejected(push) if push.shard != ShardId(0))
+        {
             return;
         }
         if mode.local().is_some() {

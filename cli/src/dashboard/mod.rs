@@ -11,7 +11,9 @@ mod reader;
 mod registry;
 mod rounds;
 mod routes;
+mod sites;
 mod trace;
+mod viewer;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -23,6 +25,7 @@ use access::Access;
 pub(crate) use export::export_tensorboard;
 use registry::RunRegistry;
 pub(crate) use trace::export_trace;
+pub(crate) use viewer::Viewer;
 
 /// Starts serving `root`, a run directory or a directory of runs, in the background. Returns the URL to open.
 ///

@@ -14,7 +14,7 @@ use windlass_report::live::{KeptModel, LiveClient, LiveEvaluation, LiveRun, Live
 use super::feed::{LiveState, Sample, StatusFeed};
 use super::files::{JsonFile, Stamp, stamp};
 use super::log::{History, RunLog};
-use super::processes;
+use super::{processes, sites};
 use crate::launcher::model_history;
 use crate::run_dir::clients_file::{CLIENTS_FILE, ClientsFile, LISTED_MAX};
 use crate::run_dir::{EVALUATIONS_FILE, EVENTS_FILE, MODEL_FILE, PLAN_FILE, SUMMARY_FILE, read_plan};
@@ -183,6 +183,19 @@ impl RunSnapshot {
         run.metrics.clone_from(&status.metrics);
         run.workers = processes::workers(status, &self.profiles, window);
         processes::update_shards(&mut run.shards, status, &self.profiles);
+        run.study = sites::study(&run.name, status);
+        if let Some(study) = &run.study {
+            // A study has a client for each slot, whether or not a site has it.
+            run.client_count = study.sites.last().map_or(0, |site| site.worker + 1);
+            run.clients.truncate(run.client_count as usize);
+            run.workers.retain(|worker| study.sites.iter().any(|site| site.worker == worker.worker));
+            for site in &study.sites {
+                run.clients
+                    .get_mut(site.worker as usize)
+                    .into_iter()
+                    .for_each(|client| client.name.clone_from(&site.name));
+            }
+        }
     }
 
     fn add_summary(&mut self, summary: &Summary) {

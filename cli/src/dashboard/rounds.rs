@@ -77,6 +77,19 @@ impl Rounds {
                     round.set_outcome(push.client, "late", None);
                 });
             }
+            (Event::Dealt(record), Mode::Fedavg(_)) => {
+                // A study adds the sites that arrive.
+                if let Some(round) =
+                    self.rounds.get_mut(&record.step.0).filter(|r| r.data.asked < COHORT_MAX as u64)
+                {
+                    let is_new =
+                        |client: &&ClientId| round.data.cohort.iter().all(|member| member.client != client.0);
+                    Vec::from_iter(record.clients.iter().filter(is_new))
+                        .into_iter()
+                        .for_each(|&c| round.select(c));
+                }
+            }
+            (Event::Rejected(push), _) => self.client(push.client).dropped += 1,
             (Event::Dropped { client, .. }, _) => self.client(*client).dropped += 1,
             (Event::Times { source, rounds }, _) => {
                 for (step, times) in rounds {

@@ -15,7 +15,7 @@ use crate::run_dir::{CHECKPOINTS, MODEL_FILE, model_file};
 use crate::ui::format::grouped;
 
 /// The earlier result of a finished run that has been extended.
-const PREVIOUS_MODEL_FILE: &str = "model-before.safetensors";
+pub(super) const PREVIOUS_MODEL_FILE: &str = "model-before.safetensors";
 
 /// What the first checkpoint of a launch holds.
 #[derive(Debug)]

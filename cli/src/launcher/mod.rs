@@ -25,6 +25,7 @@ pub(crate) mod rendezvous;
 mod restarts;
 pub(crate) mod script;
 pub(crate) mod signals;
+pub(crate) mod study;
 mod supervisor;
 
 pub(crate) use follower::follow;

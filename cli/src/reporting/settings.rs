@@ -6,8 +6,8 @@ use std::fmt::Display;
 
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{
-    Checkpoints, Clients, Cluster, Codecs, Data, EVALUATE_AT_ENDS, Every, Fedavg, Heterogeneity, Interval,
-    KEEP_ALL, LEASE_S, LocalWork, LogKeeps, Membership, Mode, Model, OWN_MODEL, Partition, Plan,
+    Aggregate, Checkpoints, Clients, Cluster, Codecs, Data, EVALUATE_AT_ENDS, Every, Fedavg, Heterogeneity,
+    Interval, KEEP_ALL, LEASE_S, LocalWork, LogKeeps, Membership, Mode, Model, OWN_MODEL, Partition, Plan,
     STALL_DEADLINE_S, Sampler, StalenessScaling, StragglerWork, Training,
 };
 use windlass_common::records::Summary;
@@ -48,6 +48,8 @@ pub(crate) fn of_run(plan: &Plan, summary: &Summary) -> Vec<Setting> {
         seed: _,
         log,
         mode,
+        aggregation,
+        study,
         cluster,
         clients,
         heterogeneity,
@@ -72,7 +74,15 @@ pub(crate) fn of_run(plan: &Plan, summary: &Summary) -> Vec<Setting> {
         list.of(SettingKind::Derived).add("effective batch size", effective);
     }
     list.of(SettingKind::Training).optimizers(plan, optimizer, schedule);
-    if let Mode::Fedavg(fedavg) = mode {
+    if aggregation.rule != Aggregate::Mean {
+        list.add("aggregate", aggregation.rule);
+    }
+    aggregation.norm_max.into_iter().for_each(|factor| list.add("norm-max", factor));
+    aggregation.weight_max.into_iter().for_each(|examples| list.add("weight-max", examples));
+    if let Some(study) = study {
+        list.add("quorum", study.quorum.map_or("majority".to_owned(), |quorum| quorum.to_string()));
+    }
+    if let (Mode::Fedavg(fedavg), None) = (mode, study) {
         match plan.is_open() {
             true => list.of(SettingKind::Derived).add_unless("rounds", summary.rounds, 0),
             false if list.is_script => list.add("rounds", fedavg.rounds),

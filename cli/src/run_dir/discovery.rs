@@ -112,7 +112,7 @@ impl RunAddress {
 fn observer(file: Option<&Path>) -> Outcome<Identity> {
     let identity = Identity::given(file);
     let identity = identity.map_err(|error| Failure::of(error.exit(), error))?;
-    if identity.role() != Role::Observer {
+    if !matches!(identity.role(), Role::Observer | Role::Viewer(_)) {
         let given = file.map_or(IDENTITY_VARIABLE.into(), |file| format!("--identity {}", file.display()));
         let message = format!("{given} is the identity of {}", identity.role());
         return Err(Failure::usage(message).with_hint("watching a run requires observer.pem"));

@@ -117,10 +117,20 @@ pub(crate) struct ModelNames {
 /// If the file cannot be read, or is not a safetensors file.
 pub(crate) fn names(file: &Path) -> Outcome<ModelNames> {
     let invalid = || format!("{} is not a valid model file", file.display());
-    let (_, Header { metadata, .. }) = open(file)?;
-    let names = metadata.metadata().as_ref().and_then(|entries| entries.get(NAMES));
-    let names = names.map(|text| serde_json::from_str(text)).transpose().or_fail(Exit::Input, invalid())?;
+    let names = metadata(file, NAMES)?
+        .map(|text| serde_json::from_str(&text))
+        .transpose()
+        .or_fail(Exit::Input, invalid())?;
     Ok(names.unwrap_or_default())
+}
+
+/// Reads one entry of a model file's metadata.
+///
+/// # Errors
+/// If the file cannot be read, or is not a safetensors file.
+pub(crate) fn metadata(file: &Path, key: &str) -> Outcome<Option<String>> {
+    let (_, Header { metadata, .. }) = open(file)?;
+    Ok(metadata.metadata().as_ref().and_then(|entries| entries.get(key)).cloned())
 }
 
 /// Saves a model in the format in which server 0 saves the final model.

@@ -10,7 +10,7 @@ use super::MODEL_FILE;
 use crate::error::{OrExit, Outcome};
 
 /// The script's complete model. The servers have only its trained tensors, and those only in f32.
-const STATE_DICT_FILE: &str = "state_dict.safetensors";
+pub(crate) const STATE_DICT_FILE: &str = "state_dict.safetensors";
 /// Exists if the script's final model is not the one that the servers have.
 const OTHER_MODEL_FILE: &str = "other-model";
 

@@ -9,7 +9,7 @@ use crate::ids::{
     ClientId, Examples, Incarnation, Lineage, MembershipVersion, Sequence, ServerId, ShardId, Step, Version,
     WorkerId,
 };
-use crate::wire::{Outcome, Record, Source, Times};
+use crate::wire::{Outcome, Record, Site, Source, Times, Validation};
 
 /// A line of the event log.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -34,6 +34,25 @@ pub enum Event {
     Late(PushRecord),
     /// A push was discarded because its worker was settled without it.
     Void(PushRecord),
+    /// A push was rejected.
+    Rejected(PushRecord),
+    /// Why the coordinator or the client itself discarded an update. `why` is for people to read.
+    Rejection { worker: WorkerId, client: ClientId, step: Step, why: String },
+    /// The sites that have enrolled in a study, whenever they change.
+    Sites { sites: Vec<Site> },
+    /// A site evaluated a global model.
+    Validation {
+        worker: WorkerId,
+        #[serde(flatten)]
+        validation: Validation,
+    },
+    /// The weighted mean over the `sites` that evaluated a global model before the next one replaced it.
+    Validated {
+        sites: u32,
+        has_quorum: bool,
+        #[serde(flatten)]
+        mean: Validation,
+    },
     /// A point of the training curves.
     Progress(CurvePoint),
     /// All shards have reached an evaluation point. The time is that of shard 0.
@@ -194,6 +213,7 @@ impl EventLine {
             Outcome::Applied { version, staleness } => (Event::Applied, Some(version), Some(staleness)),
             Outcome::Late { .. } => (Event::Late, None, None),
             Outcome::Void => (Event::Void, None, None),
+            Outcome::Rejected => (Event::Rejected, None, None),
         };
         let event = event(PushRecord {
             number,

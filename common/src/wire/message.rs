@@ -137,6 +137,10 @@ pub enum Body {
     /// The request is refused.
     Refused(Reject),
 
+    // Between a site and the registry of its study.
+    /// A request, or its response.
+    Registry(super::Registry),
+
     // To a shard, on a stream of its own.
     /// The first frame of the stream. It names the shard that the stream is for.
     Open { shard: ShardId },
@@ -334,6 +338,8 @@ pub enum Outcome {
     Late { step: Step },
     /// It never counts, because its worker was settled without it.
     Void,
+    /// It never counts, because it is not finite or its norm is too large.
+    Rejected,
 }
 
 /// What a parked pull waits for.
@@ -391,6 +397,12 @@ pub enum Order {
     /// values stay. Other held pushes are late; in softsync and fedbuff they stay held for a later step.
     /// Ignored unless the step is open.
     Close { step: Step, cohort: Vec<Entry> },
+    /// A held push is settled as [`Outcome::Rejected`].
+    Reject { entry: Entry },
+    /// In a study: the shard passes its parameters to the program that hosts it.
+    Export,
+    /// In a combiner: this round is next, and starts from these slices. `state` is the script's whole state.
+    Install { step: Step, slices: Vec<Vec<f32>>, state: Vec<u8> },
     /// The training is over: no further round is opened, and whoever asks for the result has it.
     Conclude,
     /// All workers have left: the values now are the result.
@@ -477,8 +489,9 @@ pub enum Report {
     Admitted { worker: WorkerId, incarnation: Incarnation, next: Resume, slowest: Option<Step> },
     /// The worker that came back or has left is settled here. This many of its pushes became void by that.
     Settled { worker: WorkerId, incarnation: Incarnation, void: u64 },
-    /// A push for the open step has arrived here in full.
-    Arrived { entry: Entry, incarnation: Incarnation, step: Step },
+    /// A push for the open step has arrived here in full. In federated modes, `squares` is this shard's part of its
+    /// squared norm, without running statistics. It is finite only if every element is.
+    Arrived { entry: Entry, incarnation: Incarnation, step: Step, squares: f64 },
     /// The records of pushes since the last such report, in order.
     Records(Vec<Record>),
     /// The state of the shard, sent about once a second.
@@ -577,6 +590,8 @@ pub struct Welcome {
     pub begins: Begins,
     /// The stage of the run.
     pub stage: StageInfo,
+    /// Whether the worker is a site that only evaluates the global model.
+    pub validates_only: bool,
 }
 
 /// The state that shards begin with, when a run begins or goes on in a new lineage.

@@ -7,6 +7,7 @@ mod reject;
 mod replica;
 mod script;
 mod status;
+mod study;
 
 use rkyv::rancor;
 use rkyv::util::AlignedVec;
@@ -34,9 +35,10 @@ pub use status::{
     Blocked, CheckpointStatus, Checkpointed, Phase, ReplicaStatus, ShardStatus, Status, Traffic, WorkerState,
     WorkerStatus,
 };
+pub use study::{Registry, STUDY_COMPLETE, Site, SiteCounts, SiteKind, SiteStatus, Validation};
 
 /// The version of the messages. A program of another version is refused for that.
-pub const PROTOCOL: u16 = 26;
+pub const PROTOCOL: u16 = 27;
 /// Longest header, in bytes. A plan with the most variables fits.
 pub const HEADER_BYTES_MAX: usize = 32 << 20;
 
@@ -121,6 +123,16 @@ fn first_line(text: &str) -> String {
 }
 
 impl Body {
+    /// The kind of the message, without its contents.
+    pub fn name(&self) -> String {
+        let text = match self {
+            Self::Ask { question, .. } => format!("{question:?}"),
+            Self::Registry(request) => format!("{request:?}"),
+            other => format!("{other:?}"),
+        };
+        text.chars().take_while(char::is_ascii_alphabetic).collect()
+    }
+
     /// Bytes of payload that follow the header.
     pub fn payload_bytes(&self) -> u64 {
         match self {
@@ -132,6 +144,7 @@ impl Body {
             Self::Residual { payload_bytes, .. } | Self::RestoreResidual { payload_bytes, .. } => {
                 *payload_bytes
             }
+            Self::Registry(Registry::Model { payload_bytes }) => *payload_bytes,
             Self::LogEntry { log_entry, .. } => log_entry.payload_bytes(),
             Self::Report { report: Report::Final { payload_bytes, .. }, .. } => *payload_bytes,
             _ => 0,

@@ -33,6 +33,9 @@ pub enum Question {
     /// The script of a process group has built its model. The run starts again with it, which closes every
     /// connection, so only a rejection is answered.
     DefineModel(Vec<ModelVariable>),
+    /// The metrics of the global model of a round, or of the final one, on this many of the worker's held-out
+    /// examples. The worker waits for the answer, so the coordinator has them before the worker's update.
+    Validated { round: Option<u64>, examples: u64, metrics: Vec<(String, f64)> },
 }
 
 /// What a worker fetches from a shard.
@@ -68,6 +71,8 @@ pub enum Answer {
     Passed(StageInfo),
     /// Every shard has the published parameters.
     Published,
+    /// The validation result is recorded.
+    Recorded,
     /// The latest value of each worker, by rank.
     Posts(Vec<Option<Vec<u8>>>),
 }

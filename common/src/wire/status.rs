@@ -9,6 +9,7 @@ use std::fmt;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::message::{Meter, Wait};
+use super::study::SiteStatus;
 use crate::ids::{
     Examples, Incarnation, Lineage, MembershipVersion, ServerId, ShardId, Step, Version, WorkerId,
 };
@@ -41,6 +42,9 @@ pub struct Status {
     pub meter: Meter,
     /// Ordered by worker.
     pub workers: Vec<WorkerStatus>,
+    /// The sites that have enrolled in a study, ordered by worker.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sites: Vec<SiteStatus>,
     /// The shards that have reported, ordered by number.
     pub shards: Vec<ShardStatus>,
     /// Requests that have waited for others for a second or more, ordered by shard and worker.
@@ -60,11 +64,16 @@ pub struct Status {
     pub advice: Vec<String>,
 }
 
-fn by_name<S: serde::Serializer>(metrics: &[(String, f64)], serializer: S) -> Result<S::Ok, S::Error> {
+pub(super) fn by_name<S: serde::Serializer>(
+    metrics: &[(String, f64)],
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     serializer.collect_map(metrics.iter().map(|(name, value)| (name, value)))
 }
 
-fn from_names<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<(String, f64)>, D::Error> {
+pub(super) fn from_names<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<(String, f64)>, D::Error> {
     <BTreeMap<String, f64> as serde::Deserialize>::deserialize(deserializer).map(Vec::from_iter)
 }
 

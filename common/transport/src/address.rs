@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::TransportError;
+use crate::tunnel::SCHEME;
 
 /// The pause between two lookups of a name.
 const LOOK_UP_AGAIN: Duration = Duration::from_millis(500);
@@ -71,6 +72,15 @@ pub async fn resolve(text: &str, within: Duration) -> Result<SocketAddr, Transpo
         Ok(address) => Ok(address),
         Err(_) => Err(TransportError::Resolve { text: text.to_owned(), within, reason: last }),
     }
+}
+
+/// The `host:port` of an address that is reached through a tunnel, or of a file that holds such an address.
+pub(crate) async fn tunneled(text: &str) -> Option<String> {
+    if let Some(place) = text.strip_prefix(SCHEME) {
+        return Some(place.to_owned());
+    }
+    let written = if text.contains('/') { tokio::fs::read_to_string(text).await.ok()? } else { return None };
+    written.trim().strip_prefix(SCHEME).map(str::to_owned)
 }
 
 /// Resolves the address that a file holds. What it says may be out of date until the peer has come back

@@ -9,6 +9,7 @@ use rcgen::{
 };
 
 use crate::identity::{Identity, IdentityError};
+use crate::key::{PrivateKey, PublicKey};
 use crate::role::Role;
 
 /// Certificates are valid from this long ago, since the clocks of the machines of a run may differ.
@@ -53,7 +54,7 @@ impl RunAuthority {
     }
 
     fn with(run_name: &str, key: KeyPair) -> Result<Self, IdentityError> {
-        let mut params = dated(CertificateParams::default());
+        let mut params = dated(CertificateParams::default(), VALIDITY);
         params.distinguished_name = common_name(&format!("windlass run {run_name}"));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
@@ -65,30 +66,40 @@ impl RunAuthority {
     /// # Errors
     /// When the operating system gives no randomness.
     pub fn issue(&self, role: Role) -> Result<Identity, IdentityError> {
-        let mut params = dated(CertificateParams::new(vec![role.dns_name()])?);
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        if matches!(role, Role::Server(_)) {
-            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
-        }
-        params.distinguished_name = common_name(&role.to_string());
-        Identity::from_pem(&self.sign(params)?)
+        let key = PrivateKey::generate()?;
+        key.identity(&self.certify(role, &key.public(), VALIDITY)?)
     }
 
-    /// A certificate, its new key and the authority's certificate as one PEM text.
-    fn sign(&self, mut params: CertificateParams) -> Result<String, IdentityError> {
+    /// Issues a certificate for a key that was made elsewhere. Returns it as PEM, followed by the authority's.
+    ///
+    /// # Errors
+    /// When the operating system gives no randomness.
+    pub fn certify(&self, role: Role, key: &PublicKey, lifetime: Duration) -> Result<String, IdentityError> {
+        Ok([self.sign(params_of(role, lifetime)?, key)?, self.issuer.pem()].concat())
+    }
+
+    fn sign(&self, mut params: CertificateParams, key: &PublicKey) -> Result<String, IdentityError> {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.use_authority_key_identifier_extension = true;
-        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
-        let certificate = params.signed_by(&key, &self.issuer)?;
-        Ok([certificate.pem(), key.serialize_pem(), self.issuer.pem()].concat())
+        Ok(params.signed_by(key, &self.issuer)?.pem())
     }
 }
 
-fn dated(mut params: CertificateParams) -> CertificateParams {
+fn params_of(role: Role, lifetime: Duration) -> Result<CertificateParams, IdentityError> {
+    let mut params = dated(CertificateParams::new(vec![role.dns_name()])?, lifetime);
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+    if matches!(role, Role::Server(_)) {
+        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+    }
+    params.distinguished_name = common_name(&role.to_string());
+    Ok(params)
+}
+
+fn dated(mut params: CertificateParams, lifetime: Duration) -> CertificateParams {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     params.not_before = epoch + now.saturating_sub(CLOCK_SKEW);
-    params.not_after = epoch + now + VALIDITY;
+    params.not_after = epoch + now + lifetime;
     params
 }
 
@@ -105,10 +116,12 @@ mod tests {
     const DAY: Duration = Duration::from_secs(24 * 3600);
 
     fn refusal(change: impl FnOnce(&mut CertificateParams)) -> String {
-        let mut params = dated(CertificateParams::new(vec!["server-0.windlass".to_owned()]).unwrap());
+        let mut params =
+            dated(CertificateParams::new(vec!["server-0.windlass".to_owned()]).unwrap(), VALIDITY);
         change(&mut params);
-        let pem = RunAuthority::new("run").unwrap().sign(params).unwrap();
-        Identity::from_pem(&pem).unwrap_err().to_string()
+        let (authority, key) = (RunAuthority::new("run").unwrap(), PrivateKey::generate().unwrap());
+        let certificates = [authority.sign(params, &key.public()).unwrap(), authority.issuer.pem()].concat();
+        key.identity(&certificates).unwrap_err().to_string()
     }
 
     #[test]

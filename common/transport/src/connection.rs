@@ -4,17 +4,19 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use quinn::crypto::rustls::HandshakeData;
 use rustls::pki_types::CertificateDer;
 
 use crate::address::{canonical, is_local};
-use crate::error::ConnectionLost;
+use crate::error::{ConnectionLost, DENIED};
 use crate::frame::{FrameReceiver, FrameSender, OrderedStream};
-use crate::identity::{IdentityError, role_of};
+use crate::identity::{IdentityError, key_of, role_of};
 use crate::limits::Limits;
 use crate::meter::{Counters, Meter};
 use crate::pacing::Link;
 use crate::priority::Priority;
 use crate::role::Role;
+use crate::tls::Service;
 use crate::turns::Turns;
 
 /// A connection to one authenticated peer. Clones share it; it closes when the last clone and stream are
@@ -23,6 +25,7 @@ use crate::turns::Turns;
 pub struct Connection {
     inner: quinn::Connection,
     peer: Role,
+    peer_key: Arc<str>,
     counters: Arc<Counters>,
     link: Arc<Link>,
     turns: Arc<Turns>,
@@ -43,11 +46,12 @@ impl Connection {
         let certificates =
             inner.peer_identity().and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
         let certificate = certificates.as_deref().and_then(|chain| chain.first());
-        let peer = role_of(certificate.ok_or(IdentityError::NoCertificate)?)?;
+        let certificate = certificate.ok_or(IdentityError::NoCertificate)?;
+        let (peer, peer_key) = (role_of(certificate)?, key_of(certificate)?.into());
         let held = u32::try_from(limits.socket_buffer).unwrap_or(u32::MAX);
         let (counters, turns) = Default::default();
         let is_local = is_local(inner.remote_address());
-        Ok(Self { inner, peer, counters, link, turns, held, has_lane: false, is_local })
+        Ok(Self { inner, peer, peer_key, counters, link, turns, held, has_lane: false, is_local })
     }
 
     /// Notes whether the peer has a socket and a thread of its own here.
@@ -69,6 +73,22 @@ impl Connection {
     /// The peer's role, by its verified certificate.
     pub fn peer(&self) -> Role {
         self.peer
+    }
+
+    /// The fingerprint of the key in the peer's certificate: a SHA-256 hash, in hexadecimal.
+    pub fn peer_key(&self) -> &str {
+        &self.peer_key
+    }
+
+    /// Whether the peer has connected [to the registry](crate::Endpoint::for_registry) of a study.
+    pub fn is_for_registry(&self) -> bool {
+        let data = self.inner.handshake_data().and_then(|any| any.downcast::<HandshakeData>().ok());
+        data.is_some_and(|data| data.protocol == Some(Service::Registry.alpn()))
+    }
+
+    /// Closes the connection because its peer is not welcome. If the peer is still connecting, it does not try again.
+    pub fn deny(&self, reason: &str) {
+        self.inner.close(DENIED, reason.as_bytes());
     }
 
     /// The peer's present address.

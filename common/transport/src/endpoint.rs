@@ -1,36 +1,32 @@
 //! Accepts and opens connections between processes of one run.
 
+mod connect;
+
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quinn::{ClientConfig, ServerConfig};
 use tokio::runtime::Handle;
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
 use windlass_common::plan::LinkRate;
 
-use crate::address::{canonical, is_local, resolve};
+use crate::address::{canonical, is_local};
 use crate::connection::Connection;
-use crate::error::{ConnectionLost, TransportError, alert, objection};
+use crate::error::TransportError;
 use crate::identity::Identity;
-use crate::incoming::{DEFERRED, Incoming};
+use crate::incoming::{Handshake, Incoming};
 use crate::limits::Limits;
 use crate::local::peer_sockets::{PeerSockets, Template};
 use crate::pacing::Link;
 use crate::quic_config::{self, Path};
 use crate::resets::ResetKeys;
 use crate::role::Role;
-
-/// How long an attempt to connect may go unanswered until it is given up for a new one, whose packets follow
-/// each other faster again. It begins with the first value and doubles up to the second.
-///
-/// A peer may be there and slow, since hundreds connect to it at once. If all of them gave up after a second,
-/// it would answer nothing but attempts that have been given up.
-const UNANSWERED: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));
-/// The pause after an attempt that failed at once. It begins with the first value and doubles up to the
-/// second.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
+use crate::tls::Service;
+use crate::tunnel::Dialer;
 
 /// A UDP socket on which a process accepts and opens connections. Clones share it.
 ///
@@ -49,6 +45,12 @@ pub struct Endpoint {
     /// peer that has a socket here would arrive at that one.
     outgoing: Arc<OnceLock<quinn::Endpoint>>,
     identity: Identity,
+    /// What the connections that it opens are for.
+    service: Service,
+    /// The tunnel through which it has last connected, with the server's `host:port`.
+    dialer: Arc<Mutex<Option<(String, Dialer)>>>,
+    /// The connections that a gate has admitted, if it accepts only those.
+    gate: Option<Arc<tokio::sync::Mutex<mpsc::Receiver<Connection>>>>,
 }
 
 impl Endpoint {
@@ -90,7 +92,13 @@ impl Endpoint {
     /// When no port can be had, or there is no tokio runtime.
     pub fn apart(&self) -> Result<Self, TransportError> {
         let (inner, _) = quic_config::anywhere(&self.identity, &self.limits)?;
-        Ok(Self { inner, peer_sockets: None, outgoing: Arc::default(), ..self.clone() })
+        Ok(Self {
+            inner,
+            peer_sockets: None,
+            outgoing: Arc::default(),
+            dialer: Arc::default(),
+            ..self.clone()
+        })
     }
 
     /// Adds roles, retries, frames and meters to a quinn endpoint, which the module `quic_config` made from
@@ -104,7 +112,7 @@ impl Endpoint {
         limits: &Limits,
     ) -> Result<Self, TransportError> {
         let far = (
-            quic_config::client_config(identity, limits, Path::Far)?,
+            quic_config::client_config(identity, limits, Path::Far, Service::Training)?,
             Arc::new(quic_config::server_config(identity, limits, Path::Far)?),
         );
         Ok(Self {
@@ -116,7 +124,34 @@ impl Endpoint {
             peer_sockets: None,
             outgoing: Arc::default(),
             identity: identity.clone(),
+            service: Service::Training,
+            dialer: Arc::default(),
+            gate: None,
         })
+    }
+
+    /// As [`Self::from_quinn`], for the server's end of tunnels.
+    pub(crate) fn for_tunnels(
+        inner: quinn::Endpoint,
+        identity: &Identity,
+        limits: &Limits,
+    ) -> Result<Self, TransportError> {
+        let mut endpoint = Self::from_quinn(inner, identity, limits)?;
+        endpoint.far.1 = Arc::new(quic_config::server_config(identity, limits, Path::Tunnel)?);
+        Ok(endpoint)
+    }
+
+    /// Makes this endpoint connect to the registry of a study, instead of to its training server.
+    #[must_use]
+    pub fn for_registry(self) -> Self {
+        Self { service: Service::Registry, ..self }
+    }
+
+    /// Returns a handle that accepts only the connections that are sent to it, so that the owner of this endpoint can
+    /// decide which ones a server sees. Shutting the handle down leaves the socket and the connections open.
+    pub fn gated(&self) -> (Self, mpsc::Sender<Connection>) {
+        let (sender, admitted) = mpsc::channel(self.limits.incoming);
+        (Self { gate: Some(Arc::new(admitted.into())), peer_sockets: None, ..self.clone() }, sender)
     }
 
     /// The role that this endpoint's certificate states.
@@ -168,6 +203,10 @@ impl Endpoint {
     /// Finish each [`Incoming`] in a task of its own ([`Incoming::spawn`]), so that a slow one keeps nobody
     /// waiting.
     pub async fn accept(&self) -> Option<Incoming> {
+        if let Some(gate) = &self.gate {
+            let connection = gate.lock().await.recv().await?;
+            return Some(self.incoming(connection.remote_address(), Handshake::Done(connection)));
+        }
         loop {
             let incoming = match &self.peer_sockets {
                 None => self.inner.accept().await?,
@@ -200,10 +239,13 @@ impl Endpoint {
                 true => incoming.accept(),
                 false => incoming.accept_with(Arc::clone(&self.far.1)),
             };
-            let (limits, link) = (self.limits.clone(), Arc::clone(&self.link));
-            let place = Handle::current();
-            return Some(Incoming { inner, address, limits, link, place, has_lane: false });
+            return Some(self.incoming(address, Handshake::Begun(inner)));
         }
+    }
+
+    fn incoming(&self, address: SocketAddr, inner: Handshake) -> Incoming {
+        let (limits, link) = (self.limits.clone(), Arc::clone(&self.link));
+        Incoming { inner, address, limits, link, place: Handle::current(), has_lane: false }
     }
 
     fn open_lane(&self, incoming: &quinn::Incoming) -> bool {
@@ -214,110 +256,6 @@ impl Endpoint {
             own.set_ip(ip);
         }
         !own.ip().is_unspecified() && peer_sockets.open(incoming.remote_address(), own)
-    }
-
-    /// Opens a connection to the process with that role, and returns when both sides have accepted each
-    /// other.
-    ///
-    /// Processes start in any order. So it tries again until `within` has passed if nobody answers, or if the
-    /// peer refuses connections for now. That time starts again whenever the peer [defers](Incoming::defer) it. The
-    /// future may be dropped, which gives the attempt up.
-    ///
-    /// # Errors
-    /// At once if either side rejects the other's certificate, or another role than expected answers. At the
-    /// deadline if nobody has answered.
-    pub async fn connect(
-        &self,
-        address: SocketAddr,
-        expected: Role,
-        within: Duration,
-    ) -> Result<Connection, TransportError> {
-        self.connect_to(&address.to_string(), expected, within).await
-    }
-
-    /// As [`connect`](Self::connect), to what [`resolve`] takes. A name is resolved before each attempt, since
-    /// a process may come back at another address, and names change some time after that.
-    ///
-    /// # Errors
-    /// Those of [`connect`](Self::connect) and [`resolve`].
-    pub async fn connect_to(
-        &self,
-        place: &str,
-        expected: Role,
-        within: Duration,
-    ) -> Result<Connection, TransportError> {
-        let mut deadline = Instant::now() + within;
-        let (mut pause, mut patience) = (PAUSE.0, UNANSWERED.0);
-        let mut last = "no response".to_owned();
-        loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let address = resolve(place, left).await.map_err(|error| match error {
-                TransportError::Resolve { text, reason, .. } => {
-                    TransportError::Resolve { text, within, reason }
-                }
-                other => other,
-            })?;
-            match timeout_at(deadline, self.attempt(address, expected, patience)).await {
-                Ok(Ok(connection)) => return Ok(connection),
-                Ok(Err(Failure::Final(error))) => return Err(error),
-                Ok(Err(Failure::NoAnswer)) => {
-                    (pause, patience) = (PAUSE.0, (patience * 2).min(UNANSWERED.1));
-                }
-                Ok(Err(Failure::Deferred)) => {
-                    last = "it was still loading".to_owned();
-                    sleep(PAUSE.1).await;
-                    deadline = Instant::now() + within;
-                }
-                Ok(Err(Failure::Passing(reason))) => {
-                    tracing::debug!(%address, %expected, reason, "trying again to connect");
-                    last = reason;
-                    sleep_until(deadline.min(Instant::now() + pause)).await;
-                    pause = (pause * 2).min(PAUSE.1);
-                }
-                Err(_) => {}
-            }
-            if Instant::now() >= deadline {
-                return Err(TransportError::Unreachable { expected, address, within, reason: last });
-            }
-        }
-    }
-
-    async fn attempt(
-        &self,
-        address: SocketAddr,
-        expected: Role,
-        patience: Duration,
-    ) -> Result<Connection, Failure> {
-        let judge = |error| Failure::judge(error, address, expected);
-        let name = expected.dns_name();
-        let from = self.outgoing(address).map_err(Failure::Final)?;
-        let connecting = match is_local(address) {
-            true => from.connect(address, &name),
-            false => from.connect_with(self.far.0.clone(), address, &name),
-        };
-        let mut connecting = connecting.map_err(|error| match error {
-            quinn::ConnectError::EndpointStopping => Failure::Final(TransportError::Closed),
-            quinn::ConnectError::CidsExhausted => Failure::Passing(error.to_string()),
-            other => Failure::refused(address, expected, other.to_string()),
-        })?;
-        // Only an attempt that nothing has answered is replaced. A peer that is alive but slow is given its
-        // time.
-        timeout(patience, connecting.handshake_data())
-            .await
-            .map_err(|_| Failure::NoAnswer)?
-            .map_err(judge)?;
-        let connection = connecting.await.map_err(judge)?;
-        // In TLS 1.3 the connecting side is done before the other has seen its certificate. The accepting
-        // side's welcome, an empty one-way stream, says that the certificate was good. So a refusal is known
-        // here and not at first use.
-        connection.accept_uni().await.map_err(judge)?;
-        let connection = Connection::new(connection, Arc::clone(&self.link), &self.limits)
-            .map_err(|reason| Failure::refused(address, expected, reason.to_string()))?;
-        if connection.peer() != expected {
-            let reason = format!("its certificate is for {}", connection.peer());
-            return Err(Failure::refused(address, expected, reason));
-        }
-        Ok(connection)
     }
 
     /// Notes that this peer has a connection on the endpoint's own socket.
@@ -346,9 +284,14 @@ impl Endpoint {
     ///
     /// What was not acknowledged by then is lost. So let streams end and answers arrive before.
     pub async fn shutdown(&self, within: Duration) {
+        if self.gate.is_some() {
+            return;
+        }
+        let tunneled = self.dialer.lock().take().map(|(_, dialer)| dialer.endpoint);
         let peer_sockets =
             self.peer_sockets.as_ref().map(|peer_sockets| peer_sockets.close()).unwrap_or_default();
-        let others: Vec<_> = self.outgoing.get().cloned().into_iter().chain(peer_sockets).collect();
+        let others: Vec<_> =
+            self.outgoing.get().cloned().into_iter().chain(peer_sockets).chain(tunneled).collect();
         let idle = async {
             for endpoint in std::iter::once(&self.inner).chain(&others) {
                 endpoint.close(0u32.into(), quic_config::SHUTTING_DOWN);
@@ -359,50 +302,6 @@ impl Endpoint {
         };
         if timeout(within, idle).await.is_err() {
             tracing::debug!(?within, "left connections behind that had not ended in time");
-        }
-    }
-}
-
-/// Why an attempt failed, which decides whether to try again.
-enum Failure {
-    NoAnswer,
-    Deferred,
-    Passing(String),
-    Final(TransportError),
-}
-
-impl Failure {
-    fn refused(address: SocketAddr, expected: Role, reason: String) -> Self {
-        Self::Final(TransportError::Refused { expected, address, reason })
-    }
-
-    fn judge(error: quinn::ConnectionError, address: SocketAddr, expected: Role) -> Self {
-        use quinn::ConnectionError as E;
-        match error {
-            E::TransportError(error) => match alert(error.code) {
-                Some(number) => {
-                    let reason = format!("{} ({})", objection(number, "its certificate"), error.reason);
-                    Self::refused(address, expected, reason)
-                }
-                None => Self::Passing(error.to_string()),
-            },
-            E::ConnectionClosed(close) => match alert(close.error_code) {
-                Some(number) => {
-                    let reason = format!(
-                        "it rejected this process: {}",
-                        objection(number, "this process's certificate")
-                    );
-                    Self::refused(address, expected, reason)
-                }
-                None => Self::Passing("it is not accepting connections yet".to_owned()),
-            },
-            E::VersionMismatch => {
-                Self::refused(address, expected, "it uses a different QUIC version".to_owned())
-            }
-            E::ApplicationClosed(close) if close.error_code == DEFERRED => Self::Deferred,
-            E::LocallyClosed => Self::Final(TransportError::Closed),
-            E::TimedOut => Self::NoAnswer,
-            other => Self::Passing(ConnectionLost::from(other).to_string()),
         }
     }
 }

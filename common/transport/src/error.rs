@@ -8,6 +8,9 @@ use std::time::Duration;
 use crate::limits::LimitsError;
 use crate::role::Role;
 
+/// The code with which a connection is closed if its peer is not welcome.
+pub(crate) const DENIED: quinn::VarInt = quinn::VarInt::from_u32(403);
+
 /// Why an endpoint could not be made, or a peer not be reached.
 #[derive(Debug, thiserror::Error)]
 pub enum TransportError {
@@ -70,6 +73,25 @@ pub enum TransportError {
         /// Which side refused the other, and why.
         reason: String,
     },
+    /// No connection was made through a tunnel in time.
+    #[error("could not reach {place} through a tunnel: {reason}")]
+    Tunnel {
+        /// The server's `host:port`.
+        place: String,
+        /// What the last attempt met.
+        reason: String,
+    },
+    /// As [`Self::Refused`], through a tunnel.
+    #[error("the server at {place}: {reason}")]
+    RefusedInTunnel {
+        /// The server's `host:port`.
+        place: String,
+        /// Which side refused the other, and why.
+        reason: String,
+    },
+    /// The server knows this process, and does not admit it.
+    #[error("the server denied access: {0}")]
+    Denied(String),
     /// An incoming handshake failed.
     #[error("the handshake with {address} failed: {reason}")]
     Handshake {
@@ -84,6 +106,11 @@ pub enum TransportError {
 }
 
 impl TransportError {
+    /// Whether the peer could not be reached, so that a later attempt may succeed.
+    pub fn is_unreachable(&self) -> bool {
+        matches!(self, Self::Resolve { .. } | Self::Unreachable { .. } | Self::Tunnel { .. })
+    }
+
     pub(crate) fn tls(reason: impl fmt::Display) -> Self {
         Self::Tls(reason.to_string())
     }
@@ -148,7 +175,7 @@ impl From<quinn::ConnectionError> for ConnectionLost {
 }
 
 /// A peer's words, without control characters, which could disturb a terminal or a log.
-fn printable(words: &[u8]) -> String {
+pub(crate) fn printable(words: &[u8]) -> String {
     String::from_utf8_lossy(words).replace(char::is_control, " ")
 }
 

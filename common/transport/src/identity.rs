@@ -142,6 +142,14 @@ impl IdentityError {
         }
     }
 
+    /// Whether the certificate has expired.
+    pub fn is_expired(&self) -> bool {
+        match self {
+            Self::InFile { problem, .. } => problem.is_expired(),
+            other => matches!(other, Self::Expired { .. }),
+        }
+    }
+
     fn in_file(self, path: &Path) -> Self {
         Self::InFile { path: path.to_owned(), problem: Box::new(self) }
     }
@@ -167,6 +175,8 @@ pub struct Identity {
     key: PrivateKeyDer<'static>,
     authority: CertificateDer<'static>,
     pem: String,
+    /// The file that it was read from.
+    file: Option<PathBuf>,
 }
 
 impl fmt::Debug for Identity {
@@ -183,6 +193,7 @@ impl Clone for Identity {
             key: self.key.clone_key(),
             authority: self.authority.clone(),
             pem: self.pem.clone(),
+            file: self.file.clone(),
         }
     }
 }
@@ -220,7 +231,7 @@ impl Identity {
         check_key(&certificate, &key)?;
         check_certificate(&certificate, &authority, UnixTime::now())?;
         let role = role_of(&certificate)?;
-        Ok(Self { role, certificate, key, authority, pem: text.to_owned() })
+        Ok(Self { role, certificate, key, authority, pem: text.to_owned(), file: None })
     }
 
     /// Reads and checks an identity file, and warns in the log when others may read it.
@@ -236,7 +247,15 @@ impl Identity {
             warn_if_open(path, &metadata);
             Self::from_pem(&std::fs::read_to_string(path).map_err(IdentityError::Read)?)
         };
-        read().map_err(|problem| problem.in_file(path))
+        let identity = read().map_err(|problem| problem.in_file(path))?;
+        Ok(Self { file: Some(path.to_owned()), ..identity })
+    }
+
+    /// The certificate that has replaced this one in its file, if it is for the same key and role.
+    pub(crate) fn renewed_certificate(&self) -> Option<CertificateDer<'static>> {
+        let text = std::fs::read_to_string(self.file.as_ref()?).ok().filter(|text| *text != self.pem)?;
+        let renewed = Self::from_pem(&text).ok()?;
+        (renewed.role == self.role && renewed.key == self.key).then_some(renewed.certificate)
     }
 
     /// Reads and checks the identity in this file or, without one, in [`IDENTITY_VARIABLE`].
@@ -303,6 +322,12 @@ pub(crate) fn role_of(certificate: &CertificateDer<'_>) -> Result<Role, Identity
     .ok_or_else(|| IdentityError::NoRole {
         found: if names.is_empty() { "none".to_owned() } else { names.join(", ") },
     })
+}
+
+/// The fingerprint of the key in a certificate.
+pub(crate) fn key_of(certificate: &CertificateDer<'_>) -> Result<String, IdentityError> {
+    let parsed = EndEntityCert::try_from(certificate).map_err(|error| malformed("own", error))?;
+    Ok(crate::key::fingerprint(&parsed.subject_public_key_info()))
 }
 
 type Sections = (Vec<CertificateDer<'static>>, Vec<PrivateKeyDer<'static>>);

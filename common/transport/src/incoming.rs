@@ -19,7 +19,7 @@ pub(crate) const DEFERRED: quinn::VarInt = quinn::VarInt::from_u32(503);
 /// A handshake that a peer has begun and that waits to be finished. Dropping it ends the attempt.
 #[derive(Debug)]
 pub struct Incoming {
-    pub(crate) inner: Result<quinn::Connecting, quinn::ConnectionError>,
+    pub(crate) inner: Handshake,
     pub(crate) address: SocketAddr,
     pub(crate) limits: Limits,
     pub(crate) link: Arc<Link>,
@@ -27,6 +27,14 @@ pub struct Incoming {
     pub(crate) place: Handle,
     /// Whether the peer has this socket alone.
     pub(crate) has_lane: bool,
+}
+
+/// How far a handshake has come.
+#[derive(Debug)]
+pub(crate) enum Handshake {
+    Begun(Result<quinn::Connecting, quinn::ConnectionError>),
+    /// A [gate](crate::Endpoint::gated) has finished it.
+    Done(Connection),
 }
 
 impl Incoming {
@@ -51,9 +59,24 @@ impl Incoming {
     /// When the peer shows no certificate of this run, does not go on in time or goes away. Other connections
     /// are not affected.
     pub async fn finish(self) -> Result<Connection, TransportError> {
+        self.finish_if(|_| Ok(())).await
+    }
+
+    /// As [`Self::finish`], but [denies](Connection::deny) a peer for which `admit` returns a reason.
+    ///
+    /// # Errors
+    /// As [`Self::finish`], and if the peer is denied.
+    pub async fn finish_if(
+        self,
+        admit: impl FnOnce(&Connection) -> Result<(), String>,
+    ) -> Result<Connection, TransportError> {
         let Self { inner, address, limits, link, has_lane, .. } = self;
+        let inner = match inner {
+            Handshake::Begun(begun) => begun,
+            Handshake::Done(connection) => return Ok(connection),
+        };
         let within = limits.handshake;
-        let done = match timeout(within, Self::handshake(inner, link, &limits)).await {
+        let done = match timeout(within, Self::handshake(inner, link, &limits, admit)).await {
             Ok(done) => done.map(|connection| connection.on_lane(has_lane)),
             Err(_) => Err(format!("it did not finish within {} s", within.as_secs_f64())),
         };
@@ -66,8 +89,13 @@ impl Incoming {
     /// Tells the peer that this process is alive, but not ready. The peer tries again, and restarts its timeout. The
     /// handshake comes first, so only a process of this run can prolong the wait.
     pub async fn defer(self) {
-        if let Ok(Ok(connection)) = timeout(self.limits.handshake, async { self.inner?.await }).await {
-            connection.close(DEFERRED, b"not ready");
+        match self.inner {
+            Handshake::Begun(begun) => {
+                if let Ok(Ok(connection)) = timeout(self.limits.handshake, async { begun?.await }).await {
+                    connection.close(DEFERRED, b"not ready");
+                }
+            }
+            Handshake::Done(connection) => connection.close(0, "not ready"),
         }
     }
 
@@ -75,6 +103,7 @@ impl Incoming {
         begun: Result<quinn::Connecting, quinn::ConnectionError>,
         link: Arc<Link>,
         limits: &Limits,
+        admit: impl FnOnce(&Connection) -> Result<(), String>,
     ) -> Result<Connection, String> {
         let connection = async { begun?.await }.await.map_err(|error| match error {
             quinn::ConnectionError::TransportError(error) => match alert(error.code) {
@@ -84,6 +113,7 @@ impl Incoming {
             other => ConnectionLost::from(other).to_string(),
         })?;
         let connection = Connection::new(connection, link, limits).map_err(|error| error.to_string())?;
+        admit(&connection).inspect_err(|reason| connection.deny(reason))?;
         connection.welcome().await.map_err(|lost| lost.to_string())?;
         Ok(connection)
     }

@@ -35,6 +35,7 @@ mod error;
 mod frame;
 mod identity;
 mod incoming;
+mod key;
 mod limits;
 mod local;
 mod meter;
@@ -45,6 +46,7 @@ pub mod quic_config;
 mod resets;
 mod role;
 mod tls;
+pub mod tunnel;
 mod turns;
 
 pub use address::resolve;
@@ -59,6 +61,7 @@ pub use frame::{
 };
 pub use identity::{IDENTITY_VARIABLE, Identity, IdentityError};
 pub use incoming::Incoming;
+pub use key::{PrivateKey, PublicKey};
 pub use limits::{Limits, LimitsError};
 pub use local::runtime_thread::RuntimeThread;
 pub use meter::Meter;

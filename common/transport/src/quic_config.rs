@@ -21,7 +21,8 @@ use crate::error::TransportError;
 use crate::identity::Identity;
 use crate::limits::{Limits, MTU_MIN, WINDOW_MIN};
 use crate::local::one_datagram;
-use crate::tls;
+use crate::resets::ResetKeys;
+use crate::tls::{self, Service};
 
 /// The round-trip time assumed before the first measurement. With quinn's default, a third of a second, the
 /// second packet to a peer that is just starting would go out after a whole second. With this it goes out
@@ -53,6 +54,8 @@ pub(crate) enum Path {
     Local,
     /// Anywhere else.
     Far,
+    /// At the other end of a tunnel.
+    Tunnel,
 }
 
 /// Binds a socket and makes a quinn endpoint. It accepts and connects just as Windlass does with peers on
@@ -143,7 +146,7 @@ fn assemble(
 ) -> Result<quinn::Endpoint, TransportError> {
     let mut endpoint = quinn::Endpoint::new_with_abstract_socket(config, Some(server), socket, runtime()?)
         .map_err(TransportError::Socket)?;
-    endpoint.set_default_client_config(client_config(identity, limits, Path::Local)?);
+    endpoint.set_default_client_config(client_config(identity, limits, Path::Local, Service::Training)?);
     Ok(endpoint)
 }
 
@@ -161,6 +164,15 @@ pub fn endpoint_config(limits: &Limits) -> Result<EndpointConfig, TransportError
     // This setting of the *receiver* limits what a peer's MTU discovery can find.
     config.max_udp_payload_size(limits.mtu.max(limits.local_mtu)).map_err(TransportError::tls)?;
     Ok(config)
+}
+
+/// As [`endpoint_config`], for the server's end of tunnels. After a restart, it resets the earlier connections.
+pub(crate) fn resetting_config(
+    identity: &Identity,
+    limits: &Limits,
+) -> Result<EndpointConfig, TransportError> {
+    // No UDP socket has port 0, so these keys are the tunnels' own.
+    Ok(ResetKeys::new(identity, 0).configure(endpoint_config(limits)?))
 }
 
 /// The configuration that accepts connections over such paths.
@@ -183,8 +195,9 @@ pub(crate) fn client_config(
     identity: &Identity,
     limits: &Limits,
     path: Path,
+    service: Service,
 ) -> Result<ClientConfig, TransportError> {
-    let mut config = ClientConfig::new(Arc::new(tls::client(identity)?));
+    let mut config = ClientConfig::new(Arc::new(tls::client(identity, service)?));
     let keep_alive = SIGN_OF_LIFE.min(limits.idle / 3);
     config.transport_config(Arc::new(transport_config(limits, keep_alive, path)?));
     Ok(config)
@@ -205,7 +218,7 @@ fn transport_config(
         // half of the range that is left is below the minimum change. Otherwise it would search in a dozen
         // steps, each with tens of thousands of bytes of padding, which the peer reads one by one.
         Path::Local => mtu.upper_bound(limits.local_mtu).minimum_change((limits.local_mtu - MTU_MIN) / 2 + 1),
-        Path::Far => mtu.upper_bound(limits.mtu),
+        Path::Far | Path::Tunnel => mtu.upper_bound(limits.mtu),
     };
     // Within a machine packets are lost only if a socket's buffer is full. So no window is larger than that.
     let (held, stream_window) = match path {
@@ -213,7 +226,7 @@ fn transport_config(
             (limits.socket_buffer as u64).max(WINDOW_MIN),
             limits.stream_window.min(limits.local_stream_window),
         ),
-        Path::Far => (u64::MAX, limits.stream_window),
+        Path::Far | Path::Tunnel => (u64::MAX, limits.stream_window),
     };
     let mut config = TransportConfig::default();
     config
@@ -229,6 +242,10 @@ fn transport_config(
         .keep_alive_interval(Some(keep_alive))
         .initial_rtt(INITIAL_RTT);
     config.congestion_controller_factory(limits.congestion_control.factory());
+    if path == Path::Tunnel {
+        // A tunnel carries datagrams of any size.
+        config.initial_mtu(limits.mtu).min_mtu(limits.mtu).mtu_discovery_config(None);
+    }
     if path == Path::Local {
         let mut cubic = CubicConfig::default();
         cubic.initial_window(u64::from(limits.local_mtu) * u64::from(LOCAL_UNACKNOWLEDGED + 1));

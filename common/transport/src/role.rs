@@ -12,8 +12,12 @@ pub enum Role {
     Server(ServerId),
     /// A computing process.
     Worker(WorkerId),
-    /// A process that may watch, such as a progress display, but changes nothing.
+    /// A process that watches a run, and may ask for a checkpoint or an early end.
     Observer,
+    /// The holder of a study's invitation with this number, who may only enroll.
+    Invite(u32),
+    /// A read-only member of a study, by the number of its invitation.
+    Viewer(u32),
 }
 
 /// A text that names no role.
@@ -41,6 +45,8 @@ impl fmt::Display for Role {
             Self::Server(ServerId(number)) => write!(f, "server-{number}"),
             Self::Worker(WorkerId(number)) => write!(f, "worker-{number}"),
             Self::Observer => f.write_str("observer"),
+            Self::Invite(number) => write!(f, "invite-{number}"),
+            Self::Viewer(number) => write!(f, "viewer-{number}"),
         }
     }
 }
@@ -53,6 +59,8 @@ impl FromStr for Role {
             None if text == "observer" => Some(Self::Observer),
             Some(("server", number)) => number.parse().ok().map(|n| Self::Server(ServerId(n))),
             Some(("worker", number)) => number.parse().ok().map(|n| Self::Worker(WorkerId(n))),
+            Some(("invite", number)) => number.parse().ok().map(Self::Invite),
+            Some(("viewer", number)) => number.parse().ok().map(Self::Viewer),
             _ => None,
         };
         // Only the form that Display writes is a role. Otherwise "server-007" and "server-+7" would be second

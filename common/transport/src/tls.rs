@@ -3,19 +3,49 @@
 use std::sync::Arc;
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
-use rustls::client::{Resumption, WebPkiServerVerifier};
+use rustls::client::{ResolvesClientCert, Resumption, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::{RootCertStore, version};
+use rustls::sign::{CertifiedKey, SigningKey};
+use rustls::{RootCertStore, SignatureScheme, version};
 use windlass_common::wire::PROTOCOL;
 
 use crate::ciphers::provider;
 use crate::error::TransportError;
 use crate::identity::Identity;
 
-/// The application protocol: peers of another version are refused in the handshake.
-fn alpn() -> Vec<Vec<u8>> {
-    vec![format!("windlass/{PROTOCOL}").into_bytes()]
+/// What a connection is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Service {
+    Training,
+    /// Enrolling in a study, and fetching its final model.
+    Registry,
+}
+
+impl Service {
+    /// The application protocol: peers of another version are refused in the handshake.
+    pub(crate) fn alpn(self) -> Vec<u8> {
+        let suffix = if self == Self::Registry { "-registry" } else { "" };
+        format!("windlass{suffix}/{PROTOCOL}").into_bytes()
+    }
+}
+
+/// Presents an identity's certificate, or its renewal if the identity's file has one.
+#[derive(Debug)]
+struct CurrentCertificate {
+    identity: Identity,
+    key: Arc<dyn SigningKey>,
+}
+
+impl ResolvesClientCert for CurrentCertificate {
+    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        let certificate = self.identity.renewed_certificate().unwrap_or_else(|| self.identity.certificate());
+        Some(Arc::new(CertifiedKey::new(vec![certificate], Arc::clone(&self.key))))
+    }
+
+    fn has_certs(&self) -> bool {
+        true
+    }
 }
 
 /// The accepting side. Sessions are never resumed, since a connection lasts for the run, and each is verified
@@ -37,15 +67,17 @@ fn accepting(
         .with_client_cert_verifier(verifier)
         .with_single_cert(vec![identity.certificate()], identity.key())
         .map_err(TransportError::tls)?;
-    config.alpn_protocols = alpn();
+    config.alpn_protocols = vec![Service::Training.alpn(), Service::Registry.alpn()];
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(config)
 }
 
 /// The connecting side.
-pub(crate) fn client(identity: &Identity) -> Result<QuicClientConfig, TransportError> {
-    QuicClientConfig::try_from(connecting(identity, provider())?).map_err(TransportError::tls)
+pub(crate) fn client(identity: &Identity, service: Service) -> Result<QuicClientConfig, TransportError> {
+    let mut config = connecting(identity, provider())?;
+    config.alpn_protocols = vec![service.alpn()];
+    QuicClientConfig::try_from(config).map_err(TransportError::tls)
 }
 
 fn connecting(
@@ -55,13 +87,12 @@ fn connecting(
     let verifier = WebPkiServerVerifier::builder_with_provider(roots(identity)?, provider.clone())
         .build()
         .map_err(TransportError::tls)?;
+    let key = provider.key_provider.load_private_key(identity.key()).map_err(TransportError::tls)?;
     let mut config = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&version::TLS13])
         .map_err(TransportError::tls)?
         .with_webpki_verifier(verifier)
-        .with_client_auth_cert(vec![identity.certificate()], identity.key())
-        .map_err(TransportError::tls)?;
-    config.alpn_protocols = alpn();
+        .with_client_cert_resolver(Arc::new(CurrentCertificate { identity: identity.clone(), key }));
     config.resumption = Resumption::disabled();
     Ok(config)
 }

@@ -14,6 +14,7 @@ use windlass_transport::{Connection, FrameReceiver, FrameSender, Incoming, Pool,
 
 use crate::connections::flow_control::ConnectionTable;
 use crate::connections::meter::Meters;
+use crate::connections::permissions::forbidden;
 use crate::connections::{call_stream, shard_stream};
 use crate::coordinator::control::{self, Control};
 use crate::replication::standby::{self, StandbyHandle};
@@ -31,6 +32,7 @@ pub(crate) struct Shared {
     /// How long a peer may pause in the middle of a frame.
     pub(crate) silence: Duration,
     pub(crate) envelope: Envelope,
+    pub(crate) is_study: bool,
     /// The shards of this server, once they are known.
     pub(crate) served: OnceLock<ServedShards>,
     pub(crate) pool: Arc<Pool>,
@@ -91,6 +93,16 @@ pub(crate) async fn connection(incoming: Incoming, shared: Arc<Shared>) {
     }
 }
 
+/// Whether a peer may begin a stream with this message. A control stream checks its own.
+fn may_open(peer: Role, first: &Body) -> bool {
+    match first {
+        Body::Open { .. } => matches!(peer, Role::Worker(_) | Role::Observer),
+        Body::OpenCalls { .. } => matches!(peer, Role::Worker(_)),
+        Body::Replicate { .. } => matches!(peer, Role::Server(_)),
+        _ => true,
+    }
+}
+
 async fn stream_task(connection: Connection, mut stream: (FrameSender, FrameReceiver), shared: Arc<Shared>) {
     let mut buffer = AlignedVec::new();
     let peer = connection.peer();
@@ -108,6 +120,7 @@ async fn stream_task(connection: Connection, mut stream: (FrameSender, FrameRece
     };
     let reason = match first {
         Err(error) => Reject::Malformed { reason: error.to_string() },
+        Ok(Header { body, .. }) if !may_open(peer, &body) => forbidden(peer, &body),
         Ok(Header { run, lineage, membership, worker, incarnation, body: Body::Open { shard }, .. }) => {
             match shared.shards().iter().find(|(id, _)| *id == shard) {
                 Some((_, link)) => {
@@ -128,14 +141,20 @@ async fn stream_task(connection: Connection, mut stream: (FrameSender, FrameRece
                 None => Reject::UnknownShard { shard },
             }
         }
-        Ok(header @ Header { body: Body::OpenCalls { shard }, .. }) if matches!(peer, Role::Worker(_)) => {
+        Ok(header @ Header { body: Body::OpenCalls { shard }, .. }) => {
             match shared.shards().iter().find(|(id, _)| *id == shard) {
                 Some((_, link)) => {
                     let session = SessionId(shared.sessions.fetch_add(1, Ordering::Relaxed));
                     let shards = shared.served.get().map_or(0, |served| served.placement.len() as u32);
                     let link = (link.clone(), shards);
-                    if let Err(error) =
-                        call_stream::serve(session, header.envelope(), connection, stream, link).await
+                    if let Err(error) = call_stream::serve(
+                        session,
+                        header.envelope(),
+                        (connection, shared.is_study),
+                        stream,
+                        link,
+                    )
+                    .await
                     {
                         tracing::debug!(%peer, %error, "a session has ended");
                     }
@@ -166,7 +185,7 @@ async fn stream_task(connection: Connection, mut stream: (FrameSender, FrameRece
                 }
                 return;
             }
-            None => Reject::NotAllowed { role: peer.to_string() },
+            None => forbidden(peer, &header.body),
         },
     };
     let refused = shared.envelope.header(Body::Refused(reason));

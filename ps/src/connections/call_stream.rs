@@ -14,6 +14,7 @@ use windlass_ps_core::shard::{Event, Reply, ScriptRequest, ScriptRequestKind, Sc
 use windlass_transport::{Connection, FrameReceiver, FrameSender, Role, bytes_of};
 
 use crate::connections::error::SessionError;
+use crate::connections::permissions::{check_site, forbidden};
 use crate::shard::ShardHandle;
 use crate::shard::message::PendingReply;
 
@@ -29,7 +30,7 @@ const GROWTH_FLOATS: usize = 1 << 20;
 pub(crate) async fn serve(
     session: SessionId,
     envelope: Envelope,
-    connection: Connection,
+    (connection, is_study): (Connection, bool),
     (sender, receiver): (FrameSender, FrameReceiver),
     (shard, shards): (ShardHandle, u32),
 ) -> Result<(), SessionError> {
@@ -37,7 +38,7 @@ pub(crate) async fn serve(
     let peer = connection.peer();
     shard.attach(session, replies.clone(), connection);
     let mut writing = Box::pin(write(envelope, sender, outgoing));
-    let mut reader = Reader { session, peer, receiver, shard, shards };
+    let mut reader = Reader { session, peer, is_study, receiver, shard, shards };
     let result = {
         let mut reading = pin!(reader.run());
         // Both directions share one task, so that a result is sent without waking another.
@@ -60,6 +61,7 @@ pub(crate) async fn serve(
 struct Reader {
     session: SessionId,
     peer: Role,
+    is_study: bool,
     receiver: FrameReceiver,
     shard: ShardHandle,
     shards: u32,
@@ -71,6 +73,9 @@ impl Reader {
         while let Some(bytes) = self.receiver.header(HEADER_BYTES_MAX, &mut buffer).await? {
             let header = Header::decode(bytes)
                 .map_err(|error| SessionError::Refused(Reject::Malformed { reason: error.to_string() }))?;
+            if self.is_study {
+                check_site(self.peer, &header.body).map_err(SessionError::Refused)?;
+            }
             let from = header.envelope();
             if Role::Worker(from.worker) != self.peer {
                 let (certified, claimed) = (self.peer.to_string(), from.worker.to_string());
@@ -87,7 +92,7 @@ impl Reader {
                     ScriptRequestKind::Upload(self.read_upload(number, state_bytes, payload_bytes).await?)
                 }
                 Body::Fetch(wanted) => ScriptRequestKind::Fetch(wanted),
-                _ => return Err(SessionError::Refused(Reject::NotAllowed { role: self.peer.to_string() })),
+                other => return Err(SessionError::Refused(forbidden(self.peer, &other))),
             };
             self.shard.request(Event::Script(ScriptRequest { session: self.session, from, kind })).await;
         }

@@ -16,6 +16,7 @@ use windlass_ps_core::shard::{Event, Reply, Request, ResidualsPart, ResidualsSen
 use windlass_transport::{Connection, FrameError, FrameReceiver, FrameSender, Pool, Role};
 
 use crate::connections::error::SessionError;
+use crate::connections::permissions::forbidden;
 use crate::connections::push_payload::Gradient;
 use crate::connections::reply_payload::{self, Payload};
 use crate::shard::ShardHandle;
@@ -118,7 +119,7 @@ impl Reader {
             }
             (Body::Push { push, pull }, Role::Worker(_)) => (Some(push), pull),
             (Body::Pull(pull), Role::Worker(_)) => (None, Some(pull)),
-            (_, peer) => return self.refuse_and_end(Reject::NotAllowed { role: peer.to_string() }).await,
+            (body, peer) => return self.refuse_and_end(forbidden(peer, &body)).await,
         };
         if let Err(reason) = self.check_identity(header.worker) {
             return self.refuse_and_end(reason).await;

@@ -12,12 +12,13 @@ use windlass_common::ids::ServerId;
 use windlass_common::ids::ShardId;
 use windlass_common::plan::Plan;
 use windlass_common::recorder::spans_max;
-use windlass_common::wire::{Body, Header, Profile, Reject, Report, Source, check_metrics};
+use windlass_common::wire::{Body, Header, Profile, Question, Reject, Report, Source, check_metrics};
 use windlass_ps_core::SessionId;
 use windlass_ps_core::coordinator::{Copy, Event};
 use windlass_transport::{Connection, FrameReceiver, FrameSender, Priority, Role};
 
 use crate::connections::error::SessionError;
+use crate::connections::permissions::{check_site, forbidden};
 use crate::coordinator::final_model::{FinalModel, Piece};
 use crate::coordinator::message::{Input, OUTGOING_MAX, Outgoing, PlacementOnce, tell};
 
@@ -92,6 +93,14 @@ impl Reader {
     /// Handles a message, if the peer's certificate allows it.
     async fn take(&mut self, body: Body) -> Result<(), SessionError> {
         let session = self.session;
+        if self.control.plan.study.is_some() {
+            check_site(self.peer, &body).map_err(SessionError::Refused)?;
+        }
+        if let Body::Metrics { metrics } | Body::Ask { question: Question::Validated { metrics, .. }, .. } =
+            &body
+        {
+            check_metrics(metrics).map_err(|reason| SessionError::Refused(Reject::Malformed { reason }))?;
+        }
         let event = match (body, self.peer) {
             (Body::JoinWorker { process, is_loading }, Role::Worker(worker)) => {
                 Event::WorkerJoined { session, worker, process, is_loading }
@@ -106,11 +115,7 @@ impl Reader {
                 }
                 Event::Heartbeat { session, step, local_steps, traffic }
             }
-            (Body::Metrics { metrics }, Role::Worker(_)) => {
-                check_metrics(&metrics)
-                    .map_err(|reason| SessionError::Refused(Reject::Malformed { reason }))?;
-                Event::Metrics { session, metrics }
-            }
+            (Body::Metrics { metrics }, Role::Worker(_)) => Event::Metrics { session, metrics },
             (Body::Exited { worker, process, how }, Role::Observer) => {
                 Event::Exited { session, worker, process, how }
             }
@@ -124,8 +129,8 @@ impl Reader {
             (Body::Drain { server }, Role::Observer) => Event::Drain { session, server },
             (Body::Conclude, Role::Observer) => Event::Conclude { session },
             (Body::Observe, Role::Observer) => Event::ObserverJoined { session },
-            (Body::Watch, Role::Observer) => Event::WatcherJoined { session },
-            (Body::WatchProfiles, Role::Observer) => {
+            (Body::Watch, Role::Observer | Role::Viewer(_)) => Event::WatcherJoined { session },
+            (Body::WatchProfiles, Role::Observer | Role::Viewer(_)) => {
                 tell(&self.control.inputs, Input::WantsProfiles(session)).await;
                 Event::WatcherJoined { session }
             }
@@ -144,7 +149,7 @@ impl Reader {
                 Event::Abort { session: Some(session), reason, kind }
             }
             (Body::ShutDown, Role::Server(server)) => Event::ServerShutDown { session, server },
-            (_, peer) => return Err(SessionError::Refused(Reject::NotAllowed { role: peer.to_string() })),
+            (body, peer) => return Err(SessionError::Refused(forbidden(peer, &body))),
         };
         tell(&self.control.inputs, Input::Event(event)).await;
         Ok(())

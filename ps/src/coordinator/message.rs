@@ -11,6 +11,7 @@ use windlass_common::records::Overruns;
 use windlass_common::wire::{Begins, Body, Envelope, Profile, Replicas, Report, Stop};
 use windlass_ps_core::SessionId;
 use windlass_ps_core::coordinator::Event;
+use windlass_ps_core::shard::Exported;
 use windlass_ps_core::store::SliceValues;
 use windlass_transport::Connection;
 
@@ -43,6 +44,8 @@ pub(crate) enum Input {
     /// A shard's part of the result, slice by slice in order. That of another server is empty here, since it has gone
     /// to the model file.
     Result { shard: ShardId, report: Report, values: Vec<SliceValues> },
+    /// A shard's part of what a study exports.
+    Export { shard: ShardId, what: Exported, pieces: Vec<SliceValues> },
     /// A shard of this process.
     LocalShard { shard: ShardId, link: ShardHandle },
 }

@@ -10,6 +10,7 @@ pub(crate) mod final_model;
 pub(crate) mod message;
 pub(crate) mod profiles;
 pub(crate) mod start;
+pub(crate) mod study_link;
 mod summary;
 pub(crate) mod thread;
 

@@ -1,6 +1,6 @@
 //! Adds up the records of a run, and makes its summary.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use windlass_common::ids::{ClientId, RunId, ShardId, WorkerId};
@@ -81,6 +81,10 @@ impl Tally {
         Self { mode: plan.mode.to_string(), by_client: plan.mode.local().is_some(), ..Self::default() }
     }
 
+    pub(crate) fn examples(&self) -> u64 {
+        self.examples
+    }
+
     /// Examples whose gradients were computed for pushes that changed nothing.
     pub(crate) fn wasted(&self) -> u64 {
         self.wasted
@@ -134,6 +138,12 @@ impl Tally {
                 for client in Vec::from_iter(self.open.asked.extract_if(.., is_withdrawn)) {
                     self.client(client).asked -= 1;
                 }
+                // A study adds the sites that arrive.
+                let asked: BTreeSet<ClientId> = self.open.asked.iter().copied().collect();
+                for &client in clients.iter().filter(|client| !asked.contains(client)) {
+                    self.client(client).asked += 1;
+                    self.open.asked.push(client);
+                }
             }
             Event::Dropped { client, .. } => {
                 self.client(*client).dropped += 1;
@@ -169,6 +179,15 @@ impl Tally {
                 self.wasted += push.work;
                 if self.by_client {
                     self.client(push.client).late += 1;
+                }
+            }
+            Event::Rejected(push) if push.shard == ShardId(0) => {
+                self.pushes += 1;
+                self.void += 1;
+                self.wasted += push.work;
+                self.client(push.client).dropped += 1;
+                if self.open.asked.contains(&push.client) {
+                    self.open.dropped.push(push.client);
                 }
             }
             Event::Void(push) if push.shard == ShardId(0) => {

@@ -30,6 +30,7 @@ use crate::coordinator::final_model::FinalModel;
 use crate::coordinator::message::{Input, LineageEnd, Outgoing, PlacedShards, PlacementOnce};
 use crate::coordinator::profiles::Profiles;
 use crate::coordinator::start::LineageStart;
+use crate::coordinator::study_link::{Reporter, StudyReport};
 use crate::coordinator::summary::Tally;
 use crate::run::directory::RunDirectory;
 use crate::shard::ShardHandle;
@@ -65,7 +66,7 @@ pub(crate) fn spawn(
     start: LineageStart,
     (directory, final_model): (RunDirectory, Arc<FinalModel>),
     checkpoints: CheckpointTarget,
-    meters: Arc<Meters>,
+    (meters, study): (Arc<Meters>, Option<Reporter>),
     (to_itself, inputs): (Sender<Input>, Receiver<Input>),
     (settle, placement, ended): (mpsc::Sender<PlacedShards>, PlacementOnce, oneshot::Sender<LineageEnd>),
 ) -> std::io::Result<()> {
@@ -113,6 +114,7 @@ pub(crate) fn spawn(
         undecided: String::new(),
         unwritten: String::new(),
         meters,
+        study,
         profiles: Profiles::default(),
         curve: Curve::default(),
         evaluation_points: EvaluationPoints::default(),
@@ -166,6 +168,7 @@ struct Thread {
     unwritten: String,
     /// What the shards of this process measure.
     meters: Arc<Meters>,
+    study: Option<Reporter>,
     profiles: Profiles,
     curve: Curve,
     evaluation_points: EvaluationPoints,
@@ -267,6 +270,11 @@ impl Thread {
                 self.results.insert(shard, values);
                 self.handle(Event::Report { shard, report });
             }
+            Input::Export { shard, what, pieces } => {
+                if let Some(study) = &mut self.study {
+                    study.add_part(&self.plan, shard, what, pieces);
+                }
+            }
             Input::LocalShard { shard, link } => {
                 for (_, order) in self.early.extract_if(.., |(of, _)| *of == shard) {
                     link.order(order);
@@ -298,6 +306,13 @@ impl Thread {
         let line = EventLine { at_us: clock::now().0, event };
         self.tally.take(&line);
         self.log.write(&line);
+        self.report(StudyReport::Event { line, examples: self.tally.examples() });
+    }
+
+    fn report(&self, report: StudyReport) {
+        if let Some(study) = &self.study {
+            study.send(report);
+        }
     }
 
     fn handle(&mut self, event: Event) {
@@ -327,6 +342,18 @@ impl Thread {
                 let metrics = metrics.into_iter().collect();
                 self.log_event(LoggedEvent::Metrics { worker, step, metrics });
             }
+            Effect::Rejection { worker, client, step, why } => {
+                tracing::info!(%worker, %client, %step, why, "rejected an update");
+                self.log_event(LoggedEvent::Rejection { worker, client, step, why });
+            }
+            Effect::Sites(sites) => self.log_event(LoggedEvent::Sites { sites }),
+            Effect::Validation { worker, validation } => {
+                self.log_event(LoggedEvent::Validation { worker, validation })
+            }
+            Effect::Validated { mean, sites, has_quorum } => {
+                self.log_event(LoggedEvent::Validated { sites, has_quorum, mean })
+            }
+            Effect::Readiness(readiness) => self.report(StudyReport::Readiness(readiness)),
             Effect::Started => self.log_event(LoggedEvent::Started),
             Effect::Members { membership, members, moved } => {
                 // The decision must be durable before the shards are told, whose orders come after this

@@ -29,6 +29,7 @@ use crate::coordinator::decisions::{self, DECISIONS_FILE};
 use crate::coordinator::final_model::FinalModel;
 use crate::coordinator::message::{Input, LineageEnd, MESSAGES_MAX, PlacedShards, PlacementOnce, tell};
 use crate::coordinator::start::{LineageStart, ResumeFrom};
+use crate::coordinator::study_link::{Reporter, StudyLink};
 use crate::coordinator::thread::{self, CheckpointTarget};
 use crate::run::directory::{self, CHECKPOINTS, RunDirectory};
 use crate::run::loading::while_loading;
@@ -62,7 +63,7 @@ const WRITE_AGAIN: Duration = Duration::from_secs(1);
 pub(crate) async fn coordinate(
     endpoint: &Endpoint,
     host: LocalShards,
-    mut options: CoordinatorOptions<'_>,
+    (mut options, mut study): (CoordinatorOptions<'_>, Option<StudyLink>),
     mut interrupted: Interrupted<'_>,
 ) -> Result<Stop, Failure> {
     let mut resume = options.resume.then_some(ResumeFrom::Copies(None));
@@ -94,7 +95,7 @@ pub(crate) async fn coordinate(
         let mut start = start.with_context(|| cannot_begin(&options)).or_exit(Exit::Input)?;
         write_down(&mut start, &options, has_begun, &mut process).await?;
         has_begun = true;
-        match lineage(&options, &directory, (&store, &checkpoints), start, &mut process).await? {
+        match lineage(&options, &directory, (&store, &checkpoints), start, &mut process, &mut study).await? {
             LineageEnd::Stop(stop) => return Ok(stop),
             LineageEnd::RollBack(counted) => {
                 let copies = |counted| ResumeFrom::Copies(Some(counted));
@@ -162,6 +163,7 @@ async fn lineage(
     (store, checkpoints): (&Arc<dyn Store>, &str),
     start: LineageStart,
     process: &mut Lasting<'_>,
+    study: &mut Option<StudyLink>,
 ) -> Result<LineageEnd, Failure> {
     let plan = &options.plan;
     let envelope = Envelope { run: start.run, lineage: start.lineage, ..Envelope::default() };
@@ -178,11 +180,14 @@ async fn lineage(
         start,
         (directory.clone(), Arc::clone(&final_model)),
         CheckpointTarget { checkpoint_writer: checkpoint_writer.clone(), location: checkpoints.to_owned() },
-        Arc::clone(&process.host.meters),
+        (Arc::clone(&process.host.meters), study.as_ref().map(Reporter::new)),
         (inputs.clone(), receiver),
         (settle.clone(), Arc::clone(&placement), ended),
     )
     .or_exit(Exit::System)?;
+    for event in study.as_mut().map(StudyLink::first_events).into_iter().flatten() {
+        tell(&inputs, Input::Event(event)).await;
+    }
     let (alive, mut all_written) = mpsc::channel(1);
     let control = Arc::new(Control {
         plan: plan.clone(),
@@ -206,6 +211,7 @@ async fn lineage(
                     });
                     return checkpoint_writer.part(checkpoint, shard, image, done);
                 }
+                ShardMessage::Export { what, pieces } => Input::Export { shard, what, pieces },
                 ShardMessage::Final { snapshot, partial } => {
                     let _ = to_coordinator.send(measured(&meters));
                     let (report, values) = result(&snapshot, partial);
@@ -263,6 +269,7 @@ async fn lineage(
                 }
                 None => break LineageEnd::Stop(Stop::failed("the socket of server 0 was closed")),
             },
+            event = StudyLink::next(study) => tell(&inputs, Input::Event(event)).await,
             _ = every.tick() => tell(&inputs, measured(&shared.meters)).await,
         }
     };

@@ -4,27 +4,32 @@
 //! the run anew.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
 use rkyv::util::AlignedVec;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use windlass_common::exit::Exit;
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::{Mode, Plan};
-use windlass_common::wire::{Body, Envelope, HEADER_BYTES_MAX, Header, Moments};
+use windlass_common::wire::{Body, Envelope, HEADER_BYTES_MAX, Header, Moments, Reject, Site, SiteKind};
 use windlass_process::{Failure, OrExit};
+use windlass_ps_core::coordinator::waiting_for_sites;
 use windlass_transport::{Endpoint, FrameReceiver, FrameSender, Incoming, Role};
 
 use crate::connections::flow_control::ConnectionTable;
+use crate::connections::permissions::check_before_plan;
 use crate::runtime::Interrupted;
 
 /// Time between two notices to those who wait for the others.
 const NOTICE: Duration = Duration::from_secs(2);
 /// Owners whose sums may wait to be taken in.
 const WAITING_MAX: usize = 64;
+/// A site whose standard deviation of a feature is this many times the median probably has an error in its data.
+const OUTLIER_FACTOR: f64 = 500.0;
 
 /// The plan with the scale of all owners' features. Whoever joins meanwhile is told to wait.
 ///
@@ -38,45 +43,142 @@ pub(crate) async fn pooled(
 ) -> Result<Plan, Failure> {
     let within = plan.cluster.join_deadline_s;
     let deadline = Instant::now() + Duration::from_secs(within);
-    let (text, guests) = (plan.to_text(), Arc::new(ConnectionTable::new(&plan)));
-    let (tell, mut told) = mpsc::channel(WAITING_MAX);
-    let mut found: BTreeMap<WorkerId, Moments> = BTreeMap::new();
+    let mut owners = Owners::new(endpoint, &plan);
     let missing = |found: &BTreeMap<WorkerId, Moments>| {
         let missing = plan.cluster.worker_ids().filter(|worker| !found.contains_key(worker));
         missing.map(|worker| worker.to_string()).collect::<Vec<_>>().join(", ")
     };
     let failed = |exit, reason: String| Err(anyhow!(reason)).or_exit(exit);
-    while !missing(&found).is_empty() {
+    while !missing(&owners.found).is_empty() {
         tokio::select! {
-            incoming = endpoint.accept() => match incoming {
-                Some(incoming) => {
-                    let (text, tell, guests) = (text.clone(), tell.clone(), Arc::clone(&guests));
-                    incoming.spawn(|incoming| ask(incoming, text, tell, guests));
-                }
-                None => return failed(Exit::Network, "the socket of server 0 was closed".into()),
-            },
-            Some((worker, moments)) = told.recv() => {
-                let is_finite = moments.sums.iter().chain(&moments.squares).all(|sum| sum.is_finite());
-                if !is_finite {
-                    tracing::warn!(%worker, "ignoring feature statistics that are not finite");
-                }
-                let moments = if is_finite { moments } else { Moments::default() };
-                tracing::info!(%worker, examples = moments.examples, "received the feature statistics of a data owner");
-                found.insert(worker, moments);
-            }
+            received = owners.receive() => received?,
             () = sleep_until(deadline) => {
-                if has_quorum(&plan, &found) {
-                    tracing::warn!(missing = missing(&found), "computing the feature scale without some sites");
+                if has_quorum(&plan, &owners.found) {
+                    tracing::warn!(missing = missing(&owners.found), "computing the feature scale without some sites");
                     break;
                 }
-                return failed(Exit::Run, format!("{} did not join within {within} s", missing(&found)));
+                return failed(Exit::Run, format!("{} did not join within {within} s", missing(&owners.found)));
             }
             () = &mut *interrupted => return failed(Exit::Interrupted, "server 0 was interrupted".into()),
         }
     }
-    plan.data.schema.pool(found.into_values().map(|m| (m.examples, m.sums, m.squares)));
-    guests.close("the plan is complete");
+    plan.data.schema.pool(owners.found.into_values().map(|m| (m.examples, m.sums, m.squares)));
+    owners.guests.close("the plan is complete");
     Ok(plan)
+}
+
+/// Collects the feature statistics of a study's sites, by the rule with which its training starts. The sites then
+/// wait while `complete` turns their statistics into the final plan. `notify` shows a line to the organizer.
+///
+/// # Errors
+/// Those of `complete`, or if the endpoint is closed.
+pub async fn pool_sites<T>(
+    endpoint: &Endpoint,
+    plan: &Plan,
+    mut sites: watch::Receiver<Vec<Site>>,
+    notify: fn(&str),
+    complete: impl AsyncFnOnce(Vec<Moments>) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let (mut owners, mut deadline, mut shown) = (Owners::new(endpoint, plan), None, String::new());
+    let usable = loop {
+        let roster = sites.borrow_and_update().clone();
+        let members = roster.iter().filter(|site| site.kind != SiteKind::Validator);
+        let (revoked, members): (Vec<_>, Vec<_>) = members.partition(|site| site.is_revoked);
+        let moments_of = |site: &Site| owners.found.get(&site.worker).filter(|moments| moments.examples > 0);
+        let usable = Vec::from_iter(members.iter().filter_map(|&site| Some((site, moments_of(site)?))));
+        let planned = (plan.cluster.workers as usize).saturating_sub(revoked.len());
+        let quorum = plan.study_quorum(planned.max(members.len()));
+        let timeout = Instant::now() + Duration::from_secs(plan.cluster.join_deadline_s);
+        deadline = (usable.len() >= quorum).then(|| deadline.unwrap_or(timeout));
+        if deadline.is_some_and(|deadline| usable.len() >= planned || Instant::now() >= deadline) {
+            outliers(&plan.data.schema.features, &usable).iter().for_each(|warning| notify(warning));
+            break Vec::from_iter(usable.into_iter().map(|(_, moments)| moments.clone()));
+        }
+        let absent = members.iter().copied().filter(|site| moments_of(site).is_none());
+        let waiting = waiting_for_sites(usable.len(), planned.max(quorum), absent);
+        tokio::select! {
+            () = sleep(NOTICE), if waiting != shown => {
+                notify(&waiting);
+                shown = waiting;
+            }
+            received = owners.receive() => received?,
+            Ok(()) = sites.changed() => {}
+            () = sleep_until(deadline.unwrap_or(timeout)) => {}
+        }
+    };
+    let mut completing = pin!(complete(usable));
+    let completed = loop {
+        tokio::select! {
+            completed = &mut completing => break completed,
+            received = owners.receive() => received?,
+        }
+    };
+    owners.guests.close("the plan is complete");
+    completed
+}
+
+/// Warns of features that vary so much more at one site that scaling would flatten them at the others.
+fn outliers(features: &[String], sites: &[(&Site, &Moments)]) -> Vec<String> {
+    let warning = |(index, feature): (usize, &String)| {
+        let deviation = |of: &Moments| {
+            let [mean, square] = [of.sums[index], of.squares[index]].map(|sum| sum / of.examples as f64);
+            (square - mean * mean).sqrt()
+        };
+        let mut found = Vec::from_iter(sites.iter().map(|(site, moments)| (deviation(moments), &site.name)));
+        found.retain(|(deviation, _)| *deviation > 0.0);
+        found.sort_by(|a, b| a.0.total_cmp(&b.0));
+        let (&(largest, name), (median, _)) = (found.last()?, found[(found.len() - 1) / 2]);
+        (largest > OUTLIER_FACTOR * median).then(|| {
+            format!(
+                "warning: the standard deviation of {feature:?} is {largest:.3e} at {name}, but about {median:.3e} \
+                 elsewhere, which distorts its scaling\nhint: have {name} check its units and outliers, and start a \
+                 new study"
+            )
+        })
+    };
+    features.iter().enumerate().filter_map(warning).collect()
+}
+
+/// The owners that have connected, and the sums that they have sent.
+struct Owners<'a> {
+    endpoint: &'a Endpoint,
+    plan: String,
+    features: usize,
+    guests: Arc<ConnectionTable>,
+    tell: mpsc::Sender<(WorkerId, Moments)>,
+    told: mpsc::Receiver<(WorkerId, Moments)>,
+    found: BTreeMap<WorkerId, Moments>,
+}
+
+impl<'a> Owners<'a> {
+    fn new(endpoint: &'a Endpoint, plan: &Plan) -> Self {
+        let (guests, (tell, told)) = (Arc::new(ConnectionTable::new(plan)), mpsc::channel(WAITING_MAX));
+        let features = plan.data.schema.scale.as_ref().map_or(0, |scale| scale.means.len());
+        Self { endpoint, plan: plan.to_text(), features, guests, tell, told, found: BTreeMap::new() }
+    }
+
+    /// Accepts connections until one more owner has sent its sums. Cancel safe.
+    async fn receive(&mut self) -> Result<(), Failure> {
+        let (worker, moments) = loop {
+            let incoming = tokio::select! {
+                incoming = self.endpoint.accept() => incoming,
+                Some(told) = self.told.recv() => break told,
+            };
+            let incoming =
+                incoming.ok_or_else(|| Failure::new(Exit::Network, "the socket of server 0 was closed"))?;
+            let (plan, tell, guests) = (self.plan.clone(), self.tell.clone(), Arc::clone(&self.guests));
+            incoming.spawn(|incoming| ask(incoming, plan, tell, guests));
+        };
+        let is_valid = |sums: &[f64]| sums.len() == self.features && sums.iter().all(|sum| sum.is_finite());
+        let is_usable = is_valid(&moments.sums) && is_valid(&moments.squares);
+        if !is_usable && moments.examples > 0 {
+            tracing::warn!(%worker, "ignoring feature statistics that are incomplete or not finite");
+        }
+        let moments = if is_usable { moments } else { Moments::default() };
+        tracing::info!(%worker, examples = moments.examples, "received the feature statistics of a data owner");
+        self.found.insert(worker, moments);
+        Ok(())
+    }
 }
 
 /// Whether a federation can start with the sites that have usable data.
@@ -97,6 +199,9 @@ async fn ask(
     let Ok((mut sender, mut receiver)) = connection.accept_stream().await else { return };
     let peer = connection.peer();
     let Some(joining) = next(&mut receiver).await else { return };
+    if let Err(reason) = check_before_plan(peer, &joining) {
+        return reject(sender, reason).await;
+    }
     if let (Body::JoinWorker { .. }, Role::Worker(_)) = (joining, peer)
         && !send(&mut sender, Body::DescribeData { plan }).await
     {
@@ -104,10 +209,12 @@ async fn ask(
     }
     let listening = async {
         while let Some(body) = next(&mut receiver).await {
+            check_before_plan(peer, &body)?;
             if let (Body::DataMoments(moments), Role::Worker(worker)) = (body, peer) {
                 let _ = tell.send((worker, moments)).await;
             }
         }
+        Ok(())
     };
     let missing = "computed the feature scale over all data owners";
     let telling = async {
@@ -115,9 +222,18 @@ async fn ask(
             sleep(NOTICE).await;
         }
     };
-    tokio::select! {
-        () = listening => {}
-        () = telling => {}
+    let listened = tokio::select! {
+        listened = listening => listened,
+        () = telling => Ok(()),
+    };
+    if let Err(reason) = listened {
+        reject(sender, reason).await;
+    }
+}
+
+async fn reject(mut sender: FrameSender, reason: Reject) {
+    if send(&mut sender, Body::Refused(reason)).await && sender.finish().is_ok() {
+        let _ = sender.received(NOTICE).await;
     }
 }
 

@@ -48,6 +48,7 @@ impl<'a> Lasting<'a> {
         Arc::new(Shared {
             silence: self.silence,
             envelope,
+            is_study: plan.study.is_some(),
             served: OnceLock::new(),
             pool: pool(),
             meters: Arc::clone(&self.host.meters),

@@ -398,8 +398,8 @@ async fn report(
                 let (report, values) = result(&snapshot, partial);
                 bodies.push((Body::Report { shard, report }, values.into_iter().map(bytes_of).collect()));
             }
-            // The checkpoint writer has taken these, and they are not sent.
-            Some((_, ShardMessage::Image { .. })) | None => {}
+            // The checkpoint writer has taken the images, and only server 0 exports.
+            Some((_, ShardMessage::Image { .. } | ShardMessage::Export { .. })) | None => {}
         }
         for (body, payload) in bodies {
             if let Err(error) = send(&mut sender, shared.envelope, &mut buffer, body, payload).await {

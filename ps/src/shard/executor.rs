@@ -202,6 +202,7 @@ impl ShardExecutor {
             Effect::Image { checkpoint, image } => {
                 self.outbox.push(ShardMessage::Image { checkpoint, image });
             }
+            Effect::Export { what, pieces } => self.outbox.push(ShardMessage::Export { what, pieces }),
             Effect::Final { snapshot, partial } => {
                 self.tell_records();
                 self.outbox.push(ShardMessage::Final { snapshot, partial });

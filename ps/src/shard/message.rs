@@ -3,8 +3,8 @@
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use windlass_common::wire::Report;
 use windlass_ps_core::SessionId;
-use windlass_ps_core::shard::{Event, Image, Reply};
-use windlass_ps_core::store::Snapshot;
+use windlass_ps_core::shard::{Event, Exported, Image, Reply};
+use windlass_ps_core::store::{SliceValues, Snapshot};
 use windlass_transport::Connection;
 
 use crate::connections::push_payload::Gradient;
@@ -51,6 +51,10 @@ pub(crate) enum ShardMessage {
     Image {
         checkpoint: u64,
         image: Box<Image>,
+    },
+    Export {
+        what: Exported,
+        pieces: Vec<SliceValues>,
     },
     Final {
         snapshot: Snapshot,

@@ -5,7 +5,8 @@ from .base import Strategy
 from .choice import choose
 from .gradients import Gradients
 from .rank_updates import RankUpdates
+from .site import Site
 from .skipped import Skipped
 from .updates import Updates
 
-__all__ = ["Average", "Gradients", "RankUpdates", "Skipped", "Strategy", "Updates", "choose"]
+__all__ = ["Average", "Gradients", "RankUpdates", "Site", "Skipped", "Strategy", "Updates", "choose"]

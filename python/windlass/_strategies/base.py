@@ -1,7 +1,7 @@
 """Defines what the framework adapters ask of every strategy."""
 
 import abc
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Any
 
 import numpy as np
@@ -37,6 +37,8 @@ class Strategy(abc.ABC):
         )
         # In federated modes, the examples after which a round ends; 0 if the adapter calls `end_epoch`.
         self.epoch_examples = 0
+        # Evaluates the replica on held-out data, in fedavg and fedbuff.
+        self.validate: Callable[[], Any] | None = None
         self.is_finished = False
         # Whether the script may hold gradients for its next step. No checkpoint or snapshot has those.
         self.is_in_step = False

@@ -10,6 +10,7 @@ import numpy as np
 from .. import _tree
 from .._connection import Connection
 from .._errors import refused, warn
+from .._federation import report_validation
 from .._layout import Flat
 from .._replica import Replica
 from .._windlass import WindlassError
@@ -171,8 +172,22 @@ class Updates(Pushing):
         else:
             self._push([self._delta], examples, self._loss)
             self.load_pulled()
+        self._after_pull()
         self._last_sync = time.monotonic()
+
+    def _prepare(self) -> None:
+        super()._prepare()
+        if not (self.has_loaded_weights or self._has_no_more_steps):
+            self._validate()
+
+    def _after_pull(self) -> None:
         self._stop_if_asked()
+        if not self.is_over and self._background_push is None:
+            self._validate()
+
+    def _validate(self, is_final: bool = False) -> None:
+        if self.validate is not None:
+            report_validation(self.client, self.validate, is_final)
 
     def _merge_background_reply(self, local: Flat) -> bool:
         """Mixes the reply to a background push with the local progress. Returns whether there was one."""
@@ -223,6 +238,10 @@ class Updates(Pushing):
     def finish(self) -> None:
         self._notice_replaced_weights()
         super().finish()
+
+    def _finish(self) -> None:
+        super()._finish()
+        self._validate(is_final=True)
 
     def _notice_replaced_weights(self) -> None:
         """Weights that are copied in, such as a moving average, must not reach the outer optimizer."""

@@ -28,6 +28,9 @@ class join:  # noqa: N801, because it is used like a function
             may differ, continue with `share.params`. Otherwise, its first step is discarded.
         evaluate: A function that takes the pytree and returns an accuracy or a dict of metrics. A separate
             process calls it during training.
+        validate: In fedavg and fedbuff, a function that takes the pytree and returns its metrics on this
+            worker's held-out data, together with the number of examples: `{"accuracy": 0.9}, 500`. It is
+            called on every global model before local training, and on the final one.
 
     Raises:
         Refused: If the structure or the shapes of the pytree differ between workers.
@@ -42,12 +45,17 @@ class join:  # noqa: N801, because it is used like a function
         params = share.finish(params)
     """
 
-    def __init__(self, params: Any, evaluate: Callable[[Any], Any] | None = None) -> None:
+    def __init__(
+        self,
+        params: Any,
+        evaluate: Callable[[Any], Any] | None = None,
+        validate: Callable[[Any], Any] | None = None,
+    ) -> None:
         global _latest
         link = launcher()
         # These are the parameters while there is no training: without the launcher, and after `finish`.
         self._params = params if link is None else None
-        self._training = _latest = None if link is None else Training(link, params, evaluate)
+        self._training = _latest = None if link is None else Training(link, params, evaluate, validate)
 
     @property
     def params(self) -> Any:

@@ -27,7 +27,13 @@ def choose_strategy(link: Launcher) -> str:
 class Training:
     """One training of a pytree under the launcher."""
 
-    def __init__(self, link: Launcher, params: Any, evaluate: Callable[[Any], Any] | None) -> None:
+    def __init__(
+        self,
+        link: Launcher,
+        params: Any,
+        evaluate: Callable[[Any], Any] | None,
+        validate: Callable[[Any], Any] | None,
+    ) -> None:
         self.exchange: Exchange | None = None
         if (previous := _session.current()) is not None:
             previous.replica.wait_for_steps()
@@ -40,6 +46,7 @@ class Training:
             examples=total,
             own_examples=own,
             evaluate=None if evaluate is None else lambda: evaluate(replica.tree()),
+            validate=None if validate is None else lambda: validate(replica.tree()),
         )
         strategy.prepare()
         replica.progress = strategy.progress

@@ -22,6 +22,9 @@ class Share(keras.callbacks.Callback):  # type: ignore[misc]
     epoch. Each `fit` starts from the weights of rank 0, and ends with the same weights on every worker. After
     a restart, `fit` continues at the checkpoint. Without the launcher, the callback does nothing.
 
+    At a site of a study, every global model is evaluated on the `validation_data` or `validation_split` of
+    `fit`, and the metrics are sent to the organizer.
+
     Args:
         batch_size: The size of a batch, if Keras cannot tell it in advance, as with a `PyDataset`. It only
             determines how often the model is evaluated. Examples are counted from the batches themselves.

@@ -1,7 +1,7 @@
 """Runs one call of `model.fit` as one training of the run."""
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import keras
@@ -13,7 +13,7 @@ from .._launcher import launcher, world_size
 from .._progress import Cursor
 from .._replica import Kind
 from .._strategies import Average, choose
-from . import _backends, _callbacks, _data, _internals, _metrics, _preprocessing
+from . import _backends, _callbacks, _data, _internals, _metrics, _preprocessing, _validation
 from ._internals import replaced
 from ._replica import KerasReplica
 
@@ -104,7 +104,7 @@ class _Fit:
         fit = _internals.fit_locals()
         self._model, self._callbacks = fit["self"], callbacks
         self._source = _data.Source(fit["epoch_iterator"])
-        self._join(batch_size, evaluate)
+        self._join(batch_size, evaluate, fit)
         # The examples and the logs of the epoch so far, and whether a callback has asked to stop.
         self._state = self._replica.epoch_state
         self._state.update(examples=0, logs={}, stops=False)
@@ -116,16 +116,18 @@ class _Fit:
         self._resume(self._model._initial_epoch or fit["initial_epoch"], fit["epochs"])
         self._changes.enter_context(replaced(self._source.iterator, _enumerate_iterator=self._steps))
 
-    def _join(self, batch_size: int, evaluate: Evaluate) -> None:
+    def _join(self, batch_size: int, evaluate: Evaluate, fit: Mapping[str, Any]) -> None:
         link, model, earlier = launcher(), self._model, _session.latest()
         assert link is not None
         _backends.build(model, self._source.iterator._get_iterator)
         self._replica = replica = KerasReplica(model, None if earlier is None else earlier.replica)
+        validates = link.is_site and _validation.has_data(fit)
         self._strategy = strategy = _session.begin(
             replica,
             choose(link, average_obstacle=None, gradients_obstacle="Keras runs its own optimizers"),
             examples=self._source.total_examples(batch_size),
             evaluate=None if evaluate is None else lambda: evaluate(model),
+            validate=(lambda: _validation.evaluate(replica, fit)) if validates else None,
         )
         strategy.prepare()
         replica.diverge_seeds(link.rank)

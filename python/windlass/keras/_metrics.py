@@ -15,7 +15,7 @@ def mean(strategy: Strategy, value: Any, weight: float, key: str) -> NDArray[np.
     array, launcher = np.asarray(value, np.float64), strategy.launcher
     key = f"fit {strategy.progress.training}: {key}"
     has_epoch_rounds = launcher.is_federated and not launcher.takes_local_steps
-    if isinstance(strategy, Updates) and not has_epoch_rounds:
+    if isinstance(strategy, Updates) and not (has_epoch_rounds or launcher.is_site):
         # A worker with a longer epoch may be waiting for this one's next push.
         return Board(strategy.connection, may_wait=False).mean(array, weight, key, (0, 0))
     return strategy.mean(array, weight, key)

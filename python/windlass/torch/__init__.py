@@ -21,6 +21,7 @@ def join(
     share: Literal["auto", "average", "gradients", "updates"] = "auto",
     buffers: Literal["mean", "own"] = "mean",
     evaluate: Callable[[Any], Any] | None = None,
+    validate: Callable[[Any], Any] | None = None,
     scheduler: Any = None,
     overlap: bool = False,
     partition: bool = True,
@@ -45,6 +46,10 @@ def join(
             `"own"` keeps all buffers local.
         evaluate: A function that takes `model` and returns an accuracy or a dict of metrics. A separate
             process calls it during training, in eval mode and with gradients disabled.
+        validate: In fedavg and fedbuff, a function that takes `model` and returns its metrics on this
+            worker's held-out data, together with the number of examples: `{"accuracy": 0.9}, 500`. It is
+            called on every global model before local training, and on the final one, in eval mode and with
+            gradients disabled.
         scheduler: A learning rate scheduler that steps after every optimizer step, or a list of them.
             PyTorch's own schedulers are found and restored without this.
         overlap: Whether to send each gradient as soon as `backward()` computes it. This selects
@@ -86,6 +91,18 @@ def join(
             module.eval()
         return evaluate(model)
 
+    @torch.no_grad()
+    def validate_model() -> Any:
+        assert validate is not None
+        modes = [(module, module.training) for root in models for module in root.modules()]
+        for root in models:
+            root.eval()
+        try:
+            return validate(model)
+        finally:
+            for module, is_training in modes:
+                module.training = is_training
+
     return _join.begin(
         _join.Request(
             models,
@@ -94,6 +111,7 @@ def join(
             share=share,
             buffers=buffers,
             evaluate=None if evaluate is None else evaluate_model,
+            validate=None if validate is None else validate_model,
             schedulers=[] if scheduler is None else _as_list(scheduler),
             overlap=overlap,
             partition=partition,

@@ -32,6 +32,7 @@ class Request:
     share: str = "auto"
     buffers: str = "mean"
     evaluate: Callable[[], Any] | None = None
+    validate: Callable[[], Any] | None = None
     schedulers: list[Any] = dataclasses.field(default_factory=list)
     overlap: bool = False
     partition: bool = True
@@ -118,6 +119,7 @@ def _start(
         share,
         examples=total if loader is None else loader.total_examples(),
         evaluate=request.evaluate,
+        validate=request.validate,
         optimizer=optimizer if share == "gradients" else None,
         resume=request.resume,
     )

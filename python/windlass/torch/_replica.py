@@ -145,6 +145,11 @@ class TorchReplica(Replica):
         tensors = [*self._named("state_dict"), *self._extra.items()]
         return {name: to_numpy(t) for name, t in tensors if isinstance(t, torch.Tensor) and not t.is_sparse}
 
+    def saved_names(self) -> dict[str, str]:
+        names = {id(tensor): name for name, tensor in self._tensors().items()}
+        saved = [*self._named("state_dict", keep_vars=True), *self._extra.items()]
+        return {key: names[id(tensor)] for key, tensor in saved if id(tensor) in names}
+
     def shared_state(self) -> Any:
         return self.state.capture()
 

@@ -62,6 +62,9 @@ pub struct LiveRun {
     pub clients: Vec<LiveClient>,
     /// The names of the classes, in the order of each client's counts.
     pub classes: Vec<String>,
+    /// The sites and combiners, if it is a study.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub study: Option<super::LiveStudy>,
     /// The newest models that can be downloaded, the newest first.
     pub models: Vec<KeptModel>,
 }

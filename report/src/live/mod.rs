@@ -13,6 +13,7 @@ mod network;
 mod rounds;
 mod runs;
 mod servers;
+mod sites;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -22,6 +23,7 @@ use crate::html::{STYLE, escape, regular_rules};
 pub use data::*;
 pub use markup::Section;
 pub use runs::overview;
+pub use sites::{LiveCombiner, LiveSite, LiveStudy, LiveValidation};
 pub use view::{Over, Tab, View};
 
 const LIVE_STYLE: &str = include_str!("live.css");
@@ -33,7 +35,7 @@ pub fn sections(run: &LiveRun, tab: Tab, view: &View) -> Vec<Section> {
     let mut sections =
         vec![Section::new("state", runs::state(run)), Section::new("tabs", runs::tabs(run, tab))];
     sections.extend(match tab {
-        Tab::Run => curves::sections(run, view),
+        Tab::Run => [sites::sections(run), curves::sections(run, view)].concat(),
         Tab::Network => network::sections(run, view),
         Tab::Workers => workers::sections(run, view),
         Tab::Servers => servers::sections(run),

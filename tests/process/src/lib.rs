@@ -7,6 +7,7 @@ pub mod by_hand;
 pub mod hosts;
 pub mod kills;
 pub mod ledger;
+pub mod messages;
 pub mod relay;
 pub mod replay;
 pub mod schedule;

@@ -128,6 +128,8 @@ fn site(backtrace: &str) -> String {
 
 fn plan(mode: Mode, codecs: Codecs, workers: u32) -> Plan {
     Plan {
+        aggregation: Default::default(),
+        study: None,
         format: FORMAT,
         name: "counted".into(),
         seed: 1,

@@ -36,6 +36,8 @@ const WITHIN: Duration = Duration::from_secs(60);
 /// An averaging run.
 fn plan(servers: u32, shards_per_server: u32, workers: u32) -> Plan {
     Plan {
+        aggregation: Default::default(),
+        study: None,
         format: FORMAT,
         name: "run".into(),
         seed: 1,

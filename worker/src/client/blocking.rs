@@ -405,6 +405,25 @@ impl BlockingClient {
         self.driver.drive(inner.client.drop_non_finite(client))
     }
 
+    /// As [`Client::validates_only`].
+    pub fn validates_only(&self) -> bool {
+        matches!(&self.place, Place::Here(inner) if inner.client.validates_only())
+    }
+
+    /// As [`Client::report_validation`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn report_validation(
+        &mut self,
+        examples: u64,
+        metrics: Vec<(String, f64)>,
+        is_final: bool,
+    ) -> Result<(), ClientError> {
+        let inner = here(&mut self.place, &self.driver)?;
+        self.driver.drive(inner.interrupted.or(inner.client.report_validation(examples, metrics, is_final)))
+    }
+
     /// As [`Client::local_steps`], unless an exchange goes on behind the computation.
     pub fn local_steps(&self) -> Option<Arc<AtomicU64>> {
         match &self.place {

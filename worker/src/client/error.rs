@@ -4,8 +4,11 @@ use std::time::Duration;
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::PlanError;
-use windlass_common::wire::{Reject, Stop, WireError};
+use windlass_common::wire::{Reject, STUDY_COMPLETE, Stop, WireError};
 use windlass_transport::{FrameError, Role, TransportError, UnknownCongestionControl};
+
+/// The reason of [`ClientError::Ended`] for a run that has succeeded.
+const COMPLETE: &str = "it is complete";
 
 /// Why a client could not go on.
 #[derive(Debug, thiserror::Error)]
@@ -89,6 +92,20 @@ impl ClientError {
         }
     }
 
+    /// Whether a site has missed the end of its study, whose server now only offers the final model.
+    pub fn is_study_complete(&self) -> bool {
+        match self {
+            Self::Transport(TransportError::Denied(reason)) => reason == STUDY_COMPLETE,
+            Self::Ended(reason) => reason == COMPLETE,
+            _ => false,
+        }
+    }
+
+    /// Whether the server is too close to the end of training to admit a worker.
+    pub fn is_ending(&self) -> bool {
+        matches!(self, Self::Rejected(Reject::Ended))
+    }
+
     /// Whether the same request may succeed over a new connection.
     pub(crate) fn is_passing(&self) -> bool {
         matches!(self, Self::Lost { .. } | Self::GivenUp(_))
@@ -145,7 +162,7 @@ impl ClientError {
 
     pub(crate) fn ended(stop: &Stop) -> Self {
         match stop {
-            Stop::Completed => Self::Ended("it is complete".into()),
+            Stop::Completed => Self::Ended(COMPLETE.into()),
             Stop::Failed { reason, .. } => Self::Ended(reason.clone()),
         }
     }

@@ -2,6 +2,7 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::{Duration, Instant};
@@ -10,9 +11,9 @@ use futures_util::future::{BoxFuture, try_join, try_join_all};
 use parking_lot::Mutex;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use windlass_common::plan::Every;
-use windlass_common::wire::{Body, Question, WorkerReport};
+use windlass_common::wire::{Body, Outcome, Question, WorkerReport};
 use windlass_transport::ConnectionLost;
-use windlass_worker_core::{Effect, Encoder, Event, Feedback, Pull, Push, ResidualVersion};
+use windlass_worker_core::{Effect, Encoder, Event, Feedback, Pull, Push, Reply, ResidualVersion};
 
 use super::Client;
 use super::control_stream::{COORDINATOR, ControlStream, joining};
@@ -70,7 +71,7 @@ impl Client {
                         .end(Instant::now(), Exchanged { pushed, held: self.times.hold.0, next: step });
                     return Ok(next.unwrap_or(Next::Step(step)));
                 }
-                Err(error) if error.is_passing() && rejoins < REJOINS_MAX => {
+                Err(error) if self.may_rejoin(&error, rejoins) => {
                     sink.break_off();
                     // What had been said of the push before the break is not said again.
                     let told = std::mem::take(&mut effects);
@@ -123,7 +124,8 @@ impl Client {
         let wants_values = !matches!(sink, Destination::Nowhere);
         self.links.iter_mut().for_each(|link| (link.rate, link.wants_values) = (self.rate, wants_values));
         let landings = sink.landings(&self.cuts, &self.pool, self.links.len());
-        let envelope = self.session.envelope;
+        let (envelope, watch) = (self.session.envelope, &self.watch);
+        let is_site = self.session.plan.study.is_some();
         let core = Mutex::new((&mut self.core, &mut *effects, &mut self.times.hold));
         let mut slices: Vec<Option<UnboundedReceiver<_>>> = self.links.iter().map(|_| None).collect();
         let (outgoing, making) = match &mut *going {
@@ -195,6 +197,16 @@ impl Client {
                                     continue;
                                 }
                             };
+                            if is_site && matches!(reply, Reply::Settled { outcome: Outcome::Rejected, .. }) {
+                                // The rounding error of an outsized update would spoil the next ones.
+                                encoder.lock().settle(Feedback::Forget);
+                                watch.was_rejected.store(true, Ordering::Relaxed);
+                            }
+                            if is_site
+                                && matches!(reply, Reply::Settled { outcome: Outcome::Late { .. }, .. })
+                            {
+                                watch.was_late.store(true, Ordering::Relaxed);
+                            }
                             let (core, effects, hold) = &mut *core.lock();
                             // Who answers last is the one that was waited for.
                             **hold = held.or(**hold);
@@ -253,7 +265,7 @@ impl Client {
         Ok(())
     }
 
-    /// Joins again, and once more where the network breaks meanwhile, as long as [`REJOINS_MAX`] allows. It
+    /// Joins again, and once more where the network breaks meanwhile, as long as the run allows. It
     /// is rare, and behind a pointer it takes no room in every exchange.
     fn join_until_joined<'a>(
         &'a mut self,
@@ -270,7 +282,7 @@ impl Client {
                     tracing::warn!(%error, "rejoining");
                 }
                 *rejoins += 1;
-                let mut pause = pin!(tokio::time::sleep(REJOIN_PAUSE * *rejoins));
+                let mut pause = pin!(tokio::time::sleep(REJOIN_PAUSE * REJOINS_MAX.min(*rejoins)));
                 tokio::select! {
                     biased;
                     // Servers end with the run, and may be gone before the coordinator's word of it is here.
@@ -281,7 +293,7 @@ impl Client {
                     () = &mut pause => {}
                 }
                 match self.join_again(effects).await {
-                    Err(lost) if lost.is_passing() && *rejoins < REJOINS_MAX => error = lost,
+                    Err(lost) if self.may_rejoin(&lost, *rejoins) => error = lost,
                     done => return done,
                 }
             }
@@ -324,6 +336,9 @@ impl Client {
         if let Some(stage) = self.barrier.filter(|&barrier| barrier < own) {
             // The coordinator has to know again that this worker is idle.
             self.session.ask(Question::Barrier { stage, report: WorkerReport::default() }).await?;
+        }
+        if let Some(validation) = self.validation.clone() {
+            self.session.ask(validation).await?;
         }
         if self.core.is_done() {
             self.session.say(Body::Done).await?;

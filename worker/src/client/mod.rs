@@ -26,6 +26,7 @@ mod script;
 pub(crate) mod shard_replies;
 pub(crate) mod shard_stream;
 mod silence;
+mod site;
 mod streamed_push;
 pub(crate) mod streaming;
 mod timeline;
@@ -48,7 +49,7 @@ use windlass_common::layout::Layout;
 use windlass_common::placement::Placement;
 use windlass_common::plan::{Mode, Plan};
 use windlass_common::slice_map::SliceMap;
-use windlass_common::wire::{self, Body, OnFinished, Reject, WorkerReport, check_metrics};
+use windlass_common::wire::{self, Body, OnFinished, Question, Reject, WorkerReport, check_metrics};
 use windlass_transport::{
     CongestionControl, Connection, Endpoint, Identity, IdentityError, Limits, Meter, Pool, Role,
 };
@@ -69,6 +70,7 @@ pub use overlapped::OverlappedPush;
 pub use request::Next;
 pub(crate) use request::Pushed;
 pub use run_watch::{Departure, RunWatch};
+pub use site::report_moments;
 pub use timeline::Timeline;
 pub use timeouts::{FAREWELL, LEAVE_WITHIN, Patience, SILENCE_MAX, STATUS_SILENCE_MAX};
 
@@ -142,6 +144,8 @@ pub struct Client {
     barrier: Option<Stage>,
     /// Whether the start of training still waits for this worker's first request.
     is_loading: bool,
+    /// The last validation result, which a restarted coordinator needs again.
+    validation: Option<Question>,
     /// Steps that this worker has made by itself between pushes.
     local_steps: Arc<AtomicU64>,
     connections: Vec<Connection>,
@@ -211,7 +215,8 @@ impl Client {
                 let session = match joined {
                     Err(ClientError::AskedForData { plan }) => {
                         let waits = (within, patience);
-                        moments::tell(&endpoint, coordinator, &plan, describe.clone(), waits).await?;
+                        let moments = moments::compute(&plan, describe.clone()).await?;
+                        moments::tell(&endpoint, coordinator, moments, waits).await?;
                         continue;
                     }
                     joined => joined?,
@@ -263,6 +268,7 @@ impl Client {
                 uploads: 0,
                 barrier: None,
                 is_loading,
+                validation: None,
                 local_steps,
                 connections,
                 links,
@@ -412,7 +418,7 @@ impl Client {
     async fn result_into(&mut self, mut values: Option<&mut [f32]>) -> Result<Next, ClientError> {
         loop {
             if let Err(error) = self.session.say(Body::Done).await
-                && !error.is_passing()
+                && !self.may_rejoin(&error, 0)
             {
                 return Err(error);
             }
@@ -430,7 +436,8 @@ impl Client {
     /// If the coordinator is gone, or takes nothing for too long.
     pub async fn drop_out(&mut self, client: ClientId) -> Result<(), ClientError> {
         let step = self.core.step();
-        self.session.say(Body::Dropped { client, step }).await
+        let said = self.session.say(Body::Dropped { client, step }).await;
+        self.unless_site_rejoins(said)
     }
 
     /// As [`drop_out`](Self::drop_out), because the client's update contains NaN or infinity. The run fails if that
@@ -442,7 +449,7 @@ impl Client {
         let step = self.core.step();
         match self.session.say(Body::NonFinite { client, step }).await {
             // The next pull rejoins, and the round then asks for this client again.
-            Err(error) if error.is_passing() => Ok(()),
+            Err(error) if self.may_rejoin(&error, 0) => Ok(()),
             said => said,
         }
     }
@@ -479,7 +486,8 @@ impl Client {
     /// If there are too many, a name is too long, or the coordinator is gone.
     pub async fn log(&mut self, metrics: Vec<(String, f64)>) -> Result<(), ClientError> {
         check_metrics(&metrics).map_err(|reason| ClientError::Rejected(Reject::Malformed { reason }))?;
-        self.session.say(Body::Metrics { metrics }).await
+        let said = self.session.say(Body::Metrics { metrics }).await;
+        self.unless_site_rejoins(said)
     }
 
     /// Ends the run for all, and says why. In a [federation](Plan::is_federation), only this worker leaves, and

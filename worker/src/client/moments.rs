@@ -16,6 +16,14 @@ use super::timeouts::Patience;
 /// Adds up the features of this worker's data, which the plan names.
 pub(crate) type Describe = Arc<dyn Fn(&Plan) -> Moments + Send + Sync>;
 
+/// The sums over this worker's data that the plan with this text asks for.
+pub(super) async fn compute(plan: &str, describe: Option<Describe>) -> Result<Moments, ClientError> {
+    let plan = Plan::parse(plan)?;
+    let describing = tokio::task::spawn_blocking(move || describe.map(|describe| describe(&plan)));
+    // If it panicked it has printed why, and the data are missing all the same.
+    Ok(describing.await.ok().flatten().unwrap_or_default())
+}
+
 /// Tells the sums that the coordinator has asked for, and waits until it has those of all owners.
 ///
 /// # Errors
@@ -23,14 +31,9 @@ pub(crate) type Describe = Arc<dyn Fn(&Plan) -> Moments + Send + Sync>;
 pub(super) async fn tell(
     endpoint: &Endpoint,
     coordinator: &str,
-    plan: &str,
-    describe: Option<Describe>,
+    moments: Moments,
     (within, patience): (Duration, Patience),
 ) -> Result<(), ClientError> {
-    let plan = Plan::parse(plan)?;
-    let describing = tokio::task::spawn_blocking(move || describe.map(|describe| describe(&plan)));
-    // If it panicked it has printed why, and the data are missing all the same.
-    let moments = describing.await.ok().flatten().unwrap_or_default();
     let connection = endpoint.connect_to(coordinator, Role::Server(ServerId(0)), within).await?;
     let (mut sender, mut receiver) =
         open_stream(&connection, Priority::High, COORDINATOR, patience.silence).await?;

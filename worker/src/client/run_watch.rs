@@ -25,6 +25,8 @@ pub struct RunWatch {
     pub(super) is_stopping: AtomicBool,
     /// Whether all workers restart when one process is lost, so that this one never rejoins.
     pub(super) restarts_together: AtomicBool,
+    pub(super) was_rejected: AtomicBool,
+    pub(super) was_late: AtomicBool,
     lineage: AtomicU32,
     stage: AtomicU32,
     departure: Mutex<Option<Departure>>,
@@ -40,6 +42,16 @@ impl RunWatch {
     /// Whether the run is about to end, after a final checkpoint.
     pub fn is_ending(&self) -> bool {
         self.is_ending.load(Ordering::Relaxed)
+    }
+
+    /// Whether the server of a study has rejected an update of this site since the last call.
+    pub fn take_rejection(&self) -> bool {
+        self.was_rejected.swap(false, Ordering::Relaxed)
+    }
+
+    /// Whether an update of this site has missed its round's deadline since the last call.
+    pub fn take_lateness(&self) -> bool {
+        self.was_late.swap(false, Ordering::Relaxed)
     }
 
     /// The stage of the run, as of this worker's join or its last barrier.

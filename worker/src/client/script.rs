@@ -16,7 +16,6 @@ use super::error::ClientError;
 use super::group::{Feed, Group, Supply};
 use super::run_watch::RunWatch;
 use super::timeline::Exchanged;
-use super::timeouts::REJOINS_MAX;
 use super::{Client, transfer};
 
 impl Client {
@@ -273,7 +272,7 @@ impl Client {
 
     /// Rejoins so that a request can be sent again, or returns its error if that would not help.
     async fn recover(&mut self, error: ClientError, rejoins: &mut u32) -> Result<(), ClientError> {
-        let recovered = match error.is_passing() && *rejoins < REJOINS_MAX {
+        let recovered = match self.may_rejoin(&error, *rejoins) {
             true => self.rejoin_between_exchanges(error, rejoins).await,
             false => Err(error),
         };

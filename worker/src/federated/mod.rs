@@ -2,6 +2,7 @@
 //! changed.
 
 mod local;
+mod validation;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -16,6 +17,7 @@ use windlass_common::wire::WorkerReport;
 use windlass_process::{Failure, OrExit};
 
 pub use local::{Done, LocalTraining, planned_work, straggles};
+pub(crate) use validation::Validator;
 
 use crate::client::{BlockingClient, Gradient, Next, PushResult, Work};
 use crate::data::Owned;
@@ -46,6 +48,7 @@ pub(crate) fn train(
     model: Box<dyn Model>,
     data: Owned,
     work: LocalWork,
+    validator: Option<Validator>,
 ) -> Result<WorkerReport, Failure> {
     let plan = client.plan().clone();
     let values = client.values();
@@ -64,9 +67,10 @@ pub(crate) fn train(
     };
     let first = trainer.client.pull(&mut trainer.values).map_err(failure)?;
     let began = Instant::now();
-    match plan.mode {
-        Mode::Fedavg(_) => trainer.rounds(first)?,
-        _ => trainer.at_will(first)?,
+    match (validator, &plan.mode) {
+        (Some(validator), _) => trainer.study(first, &validator)?,
+        (None, Mode::Fedavg(_)) => trainer.rounds(first)?,
+        (None, _) => trainer.at_will(first)?,
     }
     let microseconds = |time: std::time::Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     Ok(WorkerReport {
@@ -116,6 +120,35 @@ impl Trainer<'_> {
             next = self.client.pull(&mut self.values).map_err(failure)?;
         }
         Ok(())
+    }
+
+    /// Evaluates and trains each global model of a study, as one of its sites.
+    fn study(&mut self, first: Next, validator: &Validator) -> Result<(), Failure> {
+        let (own, mut next) = (ClientId(self.client.worker().0), first);
+        loop {
+            if next == Next::Finished {
+                next = validator.finish(self.client, &mut *self.model, &mut self.values).map_err(failure)?;
+            }
+            let Next::Step(round) = next else { return Ok(()) };
+            validator.report(self.client, &mut *self.model, &self.values, false).map_err(failure)?;
+            let exchanged = match self.trained(own, round) {
+                Ok((update, work)) => {
+                    self.client.push_pull_surely(&[&update], (work, None), &mut self.values)
+                }
+                Err(error) if error.kind == Some(FailureKind::Diverged) => {
+                    tracing::warn!(%error, "discarding an update");
+                    self.client.drop_non_finite(own).and_then(|()| self.client.pull(&mut self.values))
+                }
+                Err(error) => return Err(error),
+            };
+            next = exchanged.map_err(failure)?;
+            if self.client.watch().take_rejection() {
+                tracing::warn!(%round, "the server rejected an update that was far larger than the others");
+            }
+            if self.client.watch().take_lateness() {
+                tracing::warn!(%round, "an update arrived after its round had closed, so it does not count");
+            }
+        }
     }
 
     /// Trains the worker's clients one after the other, without rounds.

@@ -35,6 +35,8 @@ const RUN: RunId = RunId(7);
 pub(crate) fn plan(shards: u32) -> Plan {
     Plan {
         format: FORMAT,
+        aggregation: Default::default(),
+        study: None,
         name: "scripted".into(),
         seed: 1,
         mode: Mode::Sync { backup: 1 },
@@ -127,6 +129,7 @@ impl Scene {
     /// Admits whoever asks, in this life, to go on from here.
     pub(crate) fn welcome(&self, next: Resume) -> Body {
         Body::Welcome(Welcome {
+            validates_only: false,
             stage: Default::default(),
             plan: self.plan.to_text(),
             plan_hash: self.plan.hash(),

@@ -65,6 +65,7 @@ pub(crate) fn name_of(role: Role) -> String {
         Role::Server(id) => id.to_string(),
         Role::Worker(id) => id.to_string(),
         Role::Observer => "the script's evaluator".to_owned(),
+        Role::Invite(_) | Role::Viewer(_) => role.to_string(),
     }
 }
 

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 use windlass_common::codec::Codec;
-use windlass_common::plan::{Every, Membership, Mode, Plan, Share};
+use windlass_common::plan::{Every, Membership, Mode, Partition, Plan, Share};
 
 use super::options::ScriptOptions;
 use super::resources;
@@ -27,6 +27,8 @@ pub(super) struct Hello {
     partition: String,
     /// The number of data partitions: one for each worker that may join.
     clients: u32,
+    /// Whether it is a site of a study. One that sends its parameters is being described.
+    is_site: bool,
     is_elastic: bool,
     is_compressed: bool,
     /// False with `--no-overlap`.
@@ -68,7 +70,7 @@ impl Hello {
         let every = interval.map(|interval| interval.every);
         let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         let local = options.node.as_ref().map_or(LocalRank::new(0, plan.cluster.workers), Node::local_rank);
-        Self {
+        let hello = Self {
             rank: 0,
             size: plan.cluster.workers,
             seed: plan.seed,
@@ -78,6 +80,7 @@ impl Hello {
             averaging_obstacle: plan.averaging_obstacle(),
             partition: plan.clients.partition.to_string(),
             clients: plan.cluster.workers_max(),
+            is_site: false,
             is_elastic: plan.cluster.membership != Membership::Fixed,
             is_compressed: [plan.codecs.push, plan.codecs.pull] != [Codec::F32; 2],
             overlaps: plan.training.overlap,
@@ -99,6 +102,23 @@ impl Hello {
             restarts_max: options.restarts,
             name: plan.name.clone(),
             all_gpus: resources::divided_gpus(local),
+        };
+        if options.is_site { hello.for_site() } else { hello }
+    }
+
+    /// A site trains on all of its data, as the only worker that it knows of.
+    fn for_site(self) -> Self {
+        Self {
+            size: 1,
+            clients: 1,
+            local_size: 1,
+            partition: Partition::Own.to_string(),
+            is_site: true,
+            is_elastic: false,
+            is_lockstep: false,
+            keeps_checkpoints: false,
+            all_gpus: None,
+            ..self
         }
     }
 

@@ -35,8 +35,9 @@ use evaluator::ScriptEvaluator;
 use hello::Hello;
 pub(super) use options::ScriptOptions;
 use requests::Requests;
+pub(super) use socket::Admission;
+pub(crate) use socket::Declared;
 use socket::Sockets;
-pub(super) use socket::{Admission, Declared};
 pub(super) use spool::Spool;
 
 /// The environment variable through which a script finds the launcher. It holds the path of a socket.
@@ -83,8 +84,11 @@ impl ScriptWorkers {
         mut options: ScriptOptions,
     ) -> Outcome<Self> {
         let node = options.node.as_ref();
-        let workers =
-            node.map_or_else(|| plan.cluster.worker_ids().collect(), |node| Vec::from_iter(node.worker()));
+        let workers = match node {
+            Some(node) => Vec::from_iter(node.worker()),
+            None if options.is_site => vec![WorkerId(0)],
+            None => plan.cluster.worker_ids().collect(),
+        };
         let directory = tempfile::Builder::new().prefix("windlass-").tempdir();
         let directory =
             directory.or_fail(Exit::System, "could not create a directory for the script's sockets")?;
@@ -156,11 +160,10 @@ impl ScriptWorkers {
             }
         };
         let failure = match exited.status.success() {
-            true => Failure::new(Exit::Run, "the script exited without joining the run").with_hint(
-                "call windlass.torch.join, windlass.jax.join, windlass.join or windlass.train_clients, use the \
-                 windlass.keras.Share callback, or run a PyTorch script with `python -m windlass`",
-            ),
-            false => Failure::new(Exit::Run, format!("{} before the script joined the run", exited.message())),
+            true => Script::never_joined(),
+            false => {
+                Failure::new(Exit::Run, format!("{} before the script joined the run", exited.message()))
+            }
         };
         Err(failure.with_details(exited.last_lines))
     }
@@ -172,6 +175,19 @@ impl ScriptWorkers {
 }
 
 impl Script {
+    /// The failure of a script that has exited normally without joining.
+    pub(super) fn never_joined() -> Failure {
+        Failure::new(Exit::Run, "the script exited without joining the run").with_hint(
+            "call windlass.torch.join, windlass.jax.join, windlass.join or windlass.train_clients, use the \
+             windlass.keras.Share callback, or run a PyTorch script with `python -m windlass`",
+        )
+    }
+
+    /// Tells the script of a site where its server is.
+    pub(super) fn admit_site(&self, worker: WorkerId, admission: Admission) {
+        self.sockets.admit(worker, admission);
+    }
+
     /// The next process of one worker. The output of worker 0 is shown in the terminal.
     pub(super) fn program(&self, worker: WorkerId) -> Program {
         self.requests.on_start(Role::Worker(worker));
@@ -282,4 +298,27 @@ pub(crate) async fn inspect(
     let declared = workers.declare(interrupts).await?;
     workers.children.kill().await;
     Ok(declared.spec)
+}
+
+/// Runs a script as a site, just long enough to get its initial model. It leaves the tensors that are not variables
+/// in `directory`.
+///
+/// # Errors
+/// As [`inspect`].
+pub(crate) async fn describe(
+    command: &[OsString],
+    draft: &Plan,
+    directory: &Path,
+    interrupts: &mut Interrupts,
+) -> Outcome<Declared> {
+    let (mut workers, declared) = ScriptWorkers::start(
+        command,
+        draft,
+        directory,
+        ScriptOptions::for_site(0).starting(None),
+        interrupts,
+    )
+    .await?;
+    workers.children.kill().await;
+    Ok(declared)
 }

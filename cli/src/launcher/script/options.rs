@@ -19,6 +19,8 @@ pub(crate) struct ScriptOptions {
     pub(super) restarts: u32,
     pub(super) modules_file: Option<PathBuf>,
     pub(super) client_updates: Option<u64>,
+    /// Whether the script is a site of a study, or is described for one. It then sees no other worker.
+    pub(super) is_site: bool,
 }
 
 impl ScriptOptions {
@@ -32,7 +34,13 @@ impl ScriptOptions {
             restarts: launch.restarts,
             modules_file: launch.modules_file.clone(),
             client_updates: launch.client_updates,
+            is_site: false,
         }
+    }
+
+    /// The options of the script of a site.
+    pub(crate) fn for_site(restarts: u32) -> Self {
+        Self { restarts, is_site: true, ..Self::default() }
     }
 
     /// Starts from this model file, if there is one.

@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::address::canonical;
-use crate::incoming::Incoming;
+use crate::incoming::{Handshake, Incoming};
 use crate::limits::Limits;
 use crate::local::one_datagram;
 use crate::local::runtime_thread::RuntimeThread;
@@ -193,7 +193,7 @@ async fn serve(
             continue;
         }
         patience = limits.handshake;
-        let (inner, address) = (incoming.accept(), canonical(peer));
+        let (inner, address) = (Handshake::Begun(incoming.accept()), canonical(peer));
         let (limits, link) = (limits.clone(), Arc::clone(&link));
         let place = Handle::current();
         if accepted.send(Incoming { inner, address, limits, link, place, has_lane: true }).await.is_err() {

@@ -180,7 +180,11 @@ impl Coordinator {
         }
         worker.state = state;
         worker.why_lost = why.to_owned();
-        let how = if state == WorkerState::Silent { "silent" } else { "dead" };
+        let how = match state {
+            _ if self.plan.study.is_some() => "offline",
+            WorkerState::Silent => "silent",
+            _ => "dead",
+        };
         out.push(Effect::Membership { worker: id, what: format!("{how}: {why}") });
         if self.is_elastic() && !self.is_over() {
             self.depart(now, id, out);

@@ -33,8 +33,7 @@ pub(super) fn waiting(of: &Coordinator) -> String {
     match (of.phase, &of.failure) {
         (_, Some(reason)) => reason.clone(),
         (Phase::Gathering, _) if of.plan.study.is_some() => {
-            let awaited = of.awaited_sites().0.max(of.quorum());
-            format!("waiting for sites: {} of {awaited} are ready", of.present_sites())
+            of.describe_wait(of.awaited_sites().0.max(of.quorum()))
         }
         (Phase::Gathering, _) if of.loading_since.is_some() => {
             let names: Vec<String> = of.loading().map(|id| id.to_string()).collect();
@@ -61,6 +60,7 @@ pub(super) fn waiting(of: &Coordinator) -> String {
         (Phase::Training, _) if of.awaits_upstream() && !of.lacks_quorum() => {
             "waiting for the upstream server".into()
         }
+        (Phase::Training, _) if of.lacks_quorum() && of.plan.study.is_some() => of.describe_wait(of.quorum()),
         (Phase::Training, _) if of.lacks_quorum() => "too few sites are present; waiting for a quorum".into(),
         (Phase::Training, _) => match of.plan.cluster.membership {
             Membership::Elastic { .. } if of.workers.values().any(|w| w.member) => String::new(),

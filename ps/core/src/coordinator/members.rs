@@ -260,7 +260,12 @@ impl Coordinator {
                 rounds.ask_again(id);
             }
         }
-        out.push(Effect::Membership { worker: id, what: format!("joined as incarnation {incarnation}") });
+        // The organizer of a study reads these events in the terminal.
+        let what = self
+            .plan
+            .study
+            .map_or_else(|| format!("joined as incarnation {incarnation}"), |_| "joined".into());
+        out.push(Effect::Membership { worker: id, what });
         let moved = self.deal_hosts();
         if self.is_placed() {
             self.admit(&moved, out);
@@ -365,7 +370,7 @@ impl Coordinator {
         if !worker.is_active() {
             let what =
                 format!("settled at push {}; {void} of its pushes are void on some shard", next.sequence);
-            out.push(Effect::Membership { worker: id, what });
+            out.extend(self.plan.study.is_none().then_some(Effect::Membership { worker: id, what }));
         } else if let Some(session) = worker.session {
             (worker.heard, worker.step, worker.stepped) = (Some(now), next.step, now);
             let clients = self.hosts.clients_of(id);

@@ -28,6 +28,13 @@ pub(super) struct Study {
     pub(super) is_concluded: bool,
 }
 
+/// Says what a study is waiting for. The `absent` sites have enrolled.
+pub fn waiting_for_sites<'a>(ready: usize, awaited: usize, absent: impl Iterator<Item = &'a Site>) -> String {
+    let names = Vec::from_iter(absent.map(|site| site.name.as_str())).join(", ");
+    let absent = if names.is_empty() { names } else { format!(" (not ready: {names})") };
+    format!("waiting for sites: {ready} of {awaited} are ready{absent}")
+}
+
 impl Study {
     pub(super) fn new(is_concluded: bool) -> Self {
         Self { sites: BTreeMap::new(), quorum_since: None, is_concluded }
@@ -84,6 +91,13 @@ impl Coordinator {
     /// The sites that could train now.
     pub(super) fn present_sites(&self) -> usize {
         self.workers.iter().filter(|(id, w)| w.is_ready() && !w.is_loading && self.study.trains(**id)).count()
+    }
+
+    /// Says how many of the `awaited` sites could train now, and which of the enrolled ones could not.
+    pub(super) fn describe_wait(&self, awaited: usize) -> String {
+        let is_present = |id| self.workers.get(id).is_some_and(|w| w.is_ready() && !w.is_loading);
+        let absent = self.study.sites.iter().filter(|(id, _)| self.study.trains(**id) && !is_present(*id));
+        waiting_for_sites(self.present_sites(), awaited, absent.map(|(_, site)| site))
     }
 
     /// The number of sites that the start waits for, and for how many seconds once a quorum is present.

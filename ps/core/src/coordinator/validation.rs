@@ -19,8 +19,9 @@ impl Coordinator {
         (examples, mut metrics): (u64, Vec<(String, f64)>),
         out: &mut Vec<Effect>,
     ) {
-        // The log of the run is JSON, which has no other numbers.
-        metrics.retain(|(_, value)| value.is_finite());
+        // The log of the run is JSON, which has only finite numbers. A percentage could reach any target.
+        metrics
+            .retain(|(name, value)| value.is_finite() && (name != "accuracy" || (0.0..=1.0).contains(value)));
         let newest = self.closing.open().0;
         // A restarted combiner counts from 0 until it has a model, and its final model has a number of its own.
         let is_renumbered = self.plan.is_combiner() && (self.awaits_upstream() || self.all_done);
@@ -45,9 +46,11 @@ impl Coordinator {
         if sites == 0 {
             return false;
         }
-        let has_quorum = current().filter(|(id, _)| self.study.trains(**id)).count() >= self.quorum();
+        let trainers = || current().filter(|(id, _)| self.study.trains(**id));
+        let has_quorum = trainers().count() >= self.quorum();
+        let accuracies = trainers().filter_map(|(_, validation)| validation.metric("accuracy")).count();
         let mean = Validation::mean(round, current().map(|(_, validation)| validation));
-        let target = self.plan.study.and_then(|study| study.target).filter(|_| has_quorum);
+        let target = self.plan.study.and_then(|study| study.target).filter(|_| accuracies >= self.quorum());
         let has_reached = target.zip(mean.metric("accuracy")).is_some_and(|(target, found)| found >= target);
         out.push(Effect::Validated { mean, sites, has_quorum });
         if has_quorum && self.plan.study.is_some() && !self.plan.is_combiner() {

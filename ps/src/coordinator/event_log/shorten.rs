@@ -28,7 +28,7 @@ pub(super) fn most(kept: u64) -> u64 {
 /// Whether a line of the event log tells what became of a push, or how long pushes took.
 pub fn is_about_push(line: &[u8]) -> bool {
     let event = line.iter().position(|&byte| byte == b',').map_or(line, |at| &line[at..]);
-    ["applied", "late", "void", "times"].iter().any(|name| {
+    ["applied", "late", "void", "rejected", "times"].iter().any(|name| {
         event.strip_prefix(b",\"event\":\"").is_some_and(|rest| rest.starts_with(name.as_bytes()))
     })
 }

@@ -25,7 +25,9 @@ impl Thread {
             self.profiles.asked(Instant::now());
         }
         let body = if is_watched { Body::Sample } else { Body::Alive };
-        self.broadcast(&body, |session| session.connection.peer() != Role::Observer);
+        self.broadcast(&body, |session| {
+            matches!(session.connection.peer(), Role::Worker(_) | Role::Server(_))
+        });
     }
 
     /// Does what is due at a tick.

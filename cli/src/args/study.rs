@@ -1,0 +1,184 @@
+//! Declares the flags of the commands that organize a study or take part in one.
+
+use std::ffi::OsString;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use windlass_common::duration;
+use windlass_study::{Via, check_address};
+
+use super::run::SourceFlags;
+use super::values;
+
+/// The flags of `windlass serve` that may change when it resumes.
+pub(crate) const SERVE_CHANGEABLE: &str = "address listen web-cert certificate-lifetime dashboard upstream via sites \
+    quorum round-deadline norm-max weight-max join-timeout rejoin-timeout lease stall-timeout rounds target keep";
+/// Those of them that a combiner leaves to the server above it.
+pub(crate) const SERVE_ROOT_ONLY: &str = "rounds target keep";
+/// Its other flags, which decide what the study trains.
+pub(crate) const SERVE_FIXED: &str = "init-from plan model data label-column drop-column scale decimal classes mode \
+    buffer staleness-scaling sync-every shards-per-server batch-size lr optimizer weight-decay schedule warmup seed \
+    push-codec pull-codec client-weighting aggregate local-epochs local-steps local-lr local-lr-decay local-momentum \
+    local-weight-decay clip-norm proximal";
+
+/// Whether a flag is in one of the lists above.
+pub(crate) fn is_listed(flag: &str, list: &str) -> bool {
+    list.split(' ').any(|listed| listed == flag)
+}
+
+/// `windlass describe`
+#[derive(Clone, Debug, Args)]
+pub(crate) struct DescribeFlags {
+    /// File to write, for `windlass serve --init-from`
+    #[arg(long, value_name = "FILE")]
+    pub(crate) out: PathBuf,
+    /// Random seed of the initial parameters, unless the script sets its own
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    pub(crate) seed: u64,
+    /// Training script, with its arguments
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    pub(crate) command: Vec<OsString>,
+}
+
+/// `windlass serve`
+#[derive(Clone, Debug, Args)]
+pub(crate) struct ServeFlags {
+    /// Directory of the study, which is created if necessary
+    #[arg(value_name = "STUDY")]
+    pub(crate) study: PathBuf,
+    /// Address at which the sites reach this server, over both UDP and TCP
+    #[arg(long, value_name = "HOST:PORT", value_parser = address, help_heading = "Study")]
+    pub(crate) address: Option<String>,
+    /// Address to listen on [default: every interface, on the port of --address]
+    #[arg(long, value_name = "HOST:PORT", value_parser = windlass_process::listen_address, help_heading = "Study")]
+    pub(crate) listen: Option<SocketAddr>,
+    /// Number of sites and combiners to wait for before the first round
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64), help_heading = "Study")]
+    pub(crate) sites: Option<u32>,
+    /// File from `windlass describe`, or initial parameters for a built-in model
+    #[arg(long, value_name = "FILE", help_heading = "Study")]
+    pub(crate) init_from: Option<PathBuf>,
+    /// Reject an update whose norm exceeds this many times the median norm; inf disables this
+    #[arg(long, value_name = "FACTOR", default_value_t = 100.0, help_heading = "Study")]
+    pub(crate) norm_max: f64,
+    /// Stop after the round in which a quorum of sites reports this mean validation accuracy
+    #[arg(long, value_name = "ACCURACY", value_parser = values::accuracy, help_heading = "Study")]
+    pub(crate) target: Option<f64>,
+    /// Serve a live dashboard on this machine
+    #[arg(long, help_heading = "Study")]
+    pub(crate) dashboard: bool,
+    /// PEM file with a publicly trusted certificate chain and its key, for proxies that inspect TLS
+    #[arg(long, value_name = "FILE", help_heading = "Study")]
+    pub(crate) web_cert: Option<PathBuf>,
+    /// How long a site's certificate is valid; a running site renews it halfway [default: 90 days]
+    #[arg(long, value_name = "TIME", value_parser = lifetime, help_heading = "Study")]
+    pub(crate) certificate_lifetime: Option<Duration>,
+    /// Act as a combiner of the study that this invitation is for
+    #[arg(long, value_name = "INVITATION", help_heading = "Combiner")]
+    pub(crate) upstream: Option<PathBuf>,
+    /// How a combiner reaches its upstream server
+    #[arg(long, value_name = "TRANSPORT", value_enum, default_value_t = ViaFlag::Auto, help_heading = "Combiner")]
+    pub(crate) via: ViaFlag,
+    #[command(flatten)]
+    pub(crate) source: SourceFlags,
+}
+
+/// `windlass invite`
+#[derive(Clone, Debug, Args)]
+pub(crate) struct InviteFlags {
+    /// Directory of the study
+    #[arg(value_name = "STUDY")]
+    pub(crate) study: PathBuf,
+    /// Names of the new members
+    #[arg(value_name = "NAME", required = true)]
+    pub(crate) names: Vec<String>,
+    /// Invite read-only viewers, who run `windlass dashboard NAME.invite`
+    #[arg(long, conflicts_with = "combiner")]
+    pub(crate) viewer: bool,
+    /// Invite combiners, which run `windlass serve --upstream NAME.invite`
+    #[arg(long)]
+    pub(crate) combiner: bool,
+    /// Directory to write the invitations to [default: the current one]
+    #[arg(long, value_name = "DIR")]
+    pub(crate) out: Option<PathBuf>,
+}
+
+/// `windlass sites`
+#[derive(Clone, Debug, Args)]
+pub(crate) struct SitesFlags {
+    /// Directory of the study
+    #[arg(value_name = "STUDY")]
+    pub(crate) study: PathBuf,
+}
+
+/// `windlass revoke`
+#[derive(Clone, Debug, Args)]
+pub(crate) struct RevokeFlags {
+    /// Directory of the study
+    #[arg(value_name = "STUDY")]
+    pub(crate) study: PathBuf,
+    /// Names of the sites, combiners or viewers to remove
+    #[arg(value_name = "NAME", required = true)]
+    pub(crate) names: Vec<String>,
+}
+
+/// `windlass site`
+#[derive(Clone, Debug, Args)]
+pub(crate) struct SiteFlags {
+    /// Invitation from the organizer
+    #[arg(value_name = "INVITATION")]
+    pub(crate) invitation: PathBuf,
+    /// This site's CSV file or data directory, if the study trains a built-in model
+    #[arg(long, value_name = "PATH", conflicts_with = "command")]
+    pub(crate) data: Option<PathBuf>,
+    /// Evaluate each global model without training
+    #[arg(long)]
+    pub(crate) validate_only: bool,
+    /// How to reach the server
+    #[arg(long, value_name = "TRANSPORT", value_enum, default_value_t = ViaFlag::Auto)]
+    pub(crate) via: ViaFlag,
+    /// Test each stage of connecting and exit, without using up the invitation
+    #[arg(long)]
+    pub(crate) check: bool,
+    /// Directory for the site's key, logs and final model [default: NAME, next to the invitation]
+    #[arg(long, value_name = "DIR")]
+    pub(crate) run_dir: Option<PathBuf>,
+    /// How many times to restart a training process that is killed
+    #[arg(long, value_name = "N", default_value_t = 2)]
+    pub(crate) restarts: u32,
+    /// Training script, with its arguments
+    #[arg(last = true, value_name = "COMMAND")]
+    pub(crate) command: Vec<OsString>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ViaFlag {
+    /// Use tcp if HTTPS_PROXY applies or UDP gets no response for 3 s, and udp otherwise
+    Auto,
+    /// QUIC over UDP
+    Udp,
+    /// QUIC inside a WebSocket over TLS, through HTTPS_PROXY if that applies
+    Tcp,
+}
+
+impl From<ViaFlag> for Via {
+    fn from(flag: ViaFlag) -> Self {
+        match flag {
+            ViaFlag::Auto => Self::Auto,
+            ViaFlag::Udp => Self::Udp,
+            ViaFlag::Tcp => Self::Tcp,
+        }
+    }
+}
+
+fn address(text: &str) -> Result<String, String> {
+    check_address(text).map(|_| text.to_owned())
+}
+
+fn lifetime(text: &str) -> Result<Duration, String> {
+    const YEAR_S: u64 = 365 * 24 * 3600;
+    let time = duration::parse(text).map_err(|error| error.to_string())?;
+    (10..=YEAR_S).contains(&time.as_secs()).then_some(time).ok_or_else(|| "expected 10s to 8760h".into())
+}

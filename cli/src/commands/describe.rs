@@ -1,0 +1,34 @@
+//! Implements `windlass describe`.
+
+use windlass_common::exit::Exit;
+
+use crate::args::{DescribeFlags, Given, ModeName, default_training_flags};
+use crate::config::{RunConfig, Workload};
+use crate::error::{Failure, OrExit, Outcome};
+use crate::launcher::script;
+use crate::launcher::signals::Interrupts;
+use crate::launcher::study::description;
+use crate::run_dir::script_result::STATE_DICT_FILE;
+use crate::ui::format::counted;
+use crate::ui::{print, shell};
+
+/// Runs a script until it joins, and saves its model.
+pub(super) async fn run(flags: DescribeFlags) -> Outcome<()> {
+    let out = shell::path(&flags.out);
+    if flags.out.exists() && !matches!(description::Description::load(&flags.out), Ok(Some(_))) {
+        return Err(
+            Failure::usage(format!("{out} already exists")).with_hint("remove it, or choose another `--out`")
+        );
+    }
+    let mut settings = default_training_flags();
+    (settings.mode.name, settings.optimization.seed) = (ModeName::Fedavg, flags.seed);
+    let workload = Workload::Script { command: flags.command.clone() };
+    let draft = RunConfig::without_checkpoints(workload, settings, Given::default()).draft("study")?;
+    let directory =
+        tempfile::tempdir().or_fail(Exit::System, "could not create a directory for the script's files")?;
+    let declared =
+        script::describe(&flags.command, &draft, directory.path(), &mut Interrupts::listen()?).await?;
+    description::write(&flags.out, &declared, &directory.path().join(STATE_DICT_FILE))?;
+    let parameters = counted(declared.spec.parameter_count().unwrap_or_default(), "parameter");
+    print(&format!("wrote a model of {parameters} to {out}\n"))
+}

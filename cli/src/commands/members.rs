@@ -1,0 +1,73 @@
+//! Implements `windlass invite`, `windlass sites` and `windlass revoke`.
+
+use std::fmt::Write;
+
+use windlass_study::{Invitee, Kind, StudyDirectory, now_s, short_fingerprint};
+
+use crate::args::{InviteFlags, RevokeFlags, SitesFlags};
+use crate::error::{Failure, Outcome};
+use crate::launcher::study::failure;
+use crate::run_dir::{PLAN_FILE, read_plan};
+use crate::ui::format::timestamp;
+use crate::ui::{print, shell};
+
+/// Runs `windlass invite`.
+pub(super) fn invite(flags: &InviteFlags) -> Outcome<()> {
+    let study = StudyDirectory::open(&flags.study).map_err(failure)?;
+    let kind = match (flags.viewer, flags.combiner) {
+        (true, _) => Kind::Viewer,
+        (_, true) => Kind::Combiner,
+        _ => Kind::Site,
+    };
+    let obstacle = read_plan(&flags.study.join(PLAN_FILE)).ok().and_then(|plan| plan.combiner_obstacle());
+    if let (Kind::Combiner, Some(setting)) = (kind, obstacle) {
+        return Err(Failure::usage(format!("a study with `{setting}` cannot have combiners"))
+            .with_hint("only a mean that is weighted by examples can be computed in two tiers"));
+    }
+    let files =
+        study.invite(&flags.names, kind, flags.out.as_deref().unwrap_or("".as_ref())).map_err(failure)?;
+    let lines: String = files.iter().map(|file| format!("wrote {}\n", shell::path(file))).collect();
+    print(&format!("{lines}Send each file to its {kind} over a channel that you trust.\n"))
+}
+
+/// Runs `windlass revoke`.
+pub(super) fn revoke(flags: &RevokeFlags) -> Outcome<()> {
+    StudyDirectory::open(&flags.study).and_then(|study| study.revoke(&flags.names)).map_err(failure)?;
+    print(&format!("revoked {}\n", flags.names.join(", ")))
+}
+
+/// Runs `windlass sites`.
+pub(super) fn list(flags: &SitesFlags) -> Outcome<()> {
+    let roster = StudyDirectory::open(&flags.study).and_then(|study| study.roster()).map_err(failure)?;
+    let heads = ["name", "role", "state", "key", "expires"].map(String::from);
+    let rows = Vec::from_iter([heads].into_iter().chain(roster.invitees().iter().map(row)));
+    let widths =
+        [0, 1, 2, 3].map(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
+    let mut text = String::new();
+    for row in &rows {
+        for (cell, width) in row.iter().zip(widths) {
+            let _ = write!(text, "{cell:width$}  ");
+        }
+        let _ = writeln!(text, "{}", row[4]);
+    }
+    print(&text)
+}
+
+fn row(invitee: &Invitee) -> [String; 5] {
+    let enrollment = invitee.enrollment.as_ref();
+    let role = match enrollment {
+        Some(enrollment) if enrollment.validates_only => "validator".to_owned(),
+        _ => invitee.kind.to_string(),
+    };
+    let state = match enrollment {
+        _ if invitee.is_revoked => "revoked",
+        _ if invitee.expires() <= now_s() => "expired",
+        Some(_) if invitee.delivered.is_some() => "complete",
+        Some(_) => "enrolled",
+        None => "invited",
+    };
+    let key = enrollment.map_or("-", |enrollment| short_fingerprint(&enrollment.key));
+    let expires =
+        if invitee.is_revoked { "-".into() } else { timestamp(invitee.expires().saturating_mul(1_000_000)) };
+    [invitee.name.clone(), role, state.into(), key.into(), expires]
+}

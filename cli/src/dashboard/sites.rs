@@ -1,0 +1,58 @@
+//! Derives the tables of a study's sites and combiners from its status.
+
+use windlass_common::wire::{SiteCounts, SiteKind, SiteStatus, Status, Validation, WorkerState};
+use windlass_report::live::{LiveCombiner, LiveSite, LiveStudy, LiveValidation};
+
+/// The study as its server sees it; `None` before any site has enrolled.
+pub(super) fn study(name: &str, status: &Status) -> Option<LiveStudy> {
+    let results =
+        || status.sites.iter().filter(|of| !of.site.is_revoked).filter_map(|of| of.validation.as_ref());
+    // The sites evaluate a model at different times, so some may still be at the previous one.
+    let newest = results().map(|result| result.round).max().unwrap_or_default();
+    let recent = || results().filter(|result| result.round + 1 >= newest);
+    let mean =
+        recent().map(|result| result.round).min().map(|round| live(&Validation::mean(round, recent())));
+    let combiner = |name: &str, state: &str, SiteCounts { trainers, validators }| LiveCombiner {
+        name: name.to_owned(),
+        state: state.to_owned(),
+        trainers,
+        validators,
+    };
+    let below = status.sites.iter().filter(|of| of.site.kind == SiteKind::Combiner).map(|of| {
+        let state = state(of, status);
+        combiner(&of.site.name, state, if state == "online" { of.site.below } else { SiteCounts::default() })
+    });
+    let site = |of: &SiteStatus| LiveSite {
+        name: of.site.name.clone(),
+        worker: of.site.worker.0,
+        role: match of.site.kind {
+            SiteKind::Trainer => "trainer",
+            SiteKind::Validator => "validator",
+            SiteKind::Combiner => "combiner",
+        },
+        state: state(of, status),
+        validation: of.validation.as_ref().map(live),
+    };
+    (!status.sites.is_empty()).then(|| LiveStudy {
+        sites: status.sites.iter().map(site).collect(),
+        combiners: [combiner(name, "this server", status.site_counts())].into_iter().chain(below).collect(),
+        mean,
+    })
+}
+
+fn state(of: &SiteStatus, status: &Status) -> &'static str {
+    match status.workers.iter().find(|worker| worker.worker == of.site.worker).map(|worker| worker.state) {
+        _ if of.site.is_revoked => "revoked",
+        Some(WorkerState::Active) => "online",
+        Some(WorkerState::Left) => "left",
+        _ => "offline",
+    }
+}
+
+fn live(validation: &Validation) -> LiveValidation {
+    LiveValidation {
+        round: validation.round,
+        examples: validation.examples,
+        metrics: validation.metrics.clone(),
+    }
+}

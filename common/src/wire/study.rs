@@ -1,0 +1,134 @@
+//! Lists the messages of a study: its sites, their validation results, and the requests to its registry.
+
+// What the archive macros derive (archived twins, resolvers) cannot carry docs or Debug of its own.
+#![allow(missing_docs, missing_debug_implementations)]
+
+use std::collections::BTreeMap;
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::status::{Status, WorkerState, by_name, from_names};
+use crate::ids::WorkerId;
+
+/// The reason with which a study's server denies a connection for training once it has the final model.
+pub const STUDY_COMPLETE: &str = "the study is complete";
+
+/// A site or a combiner that has enrolled.
+#[derive(
+    Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
+)]
+pub struct Site {
+    /// Its slot.
+    pub worker: WorkerId,
+    pub name: String,
+    pub kind: SiteKind,
+    pub is_revoked: bool,
+    /// For a combiner, the sites that are connected to it, by its own account.
+    pub below: SiteCounts,
+}
+
+/// What a member of a study does.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum SiteKind {
+    Trainer,
+    /// It only evaluates the global model, and does not count toward the quorum.
+    Validator,
+    Combiner,
+}
+
+/// The sites that are connected to a server.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+pub struct SiteCounts {
+    pub trainers: u32,
+    /// The sites that evaluate the global model, whether or not they also train.
+    pub validators: u32,
+}
+
+/// The metrics of a global model on the held-out data of one site, or of several.
+#[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
+pub struct Validation {
+    /// The model's version: the number of rounds before it.
+    pub round: u64,
+    pub examples: u64,
+    #[serde(serialize_with = "by_name", deserialize_with = "from_names")]
+    pub metrics: Vec<(String, f64)>,
+}
+
+/// A site in the status of its study.
+#[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
+pub struct SiteStatus {
+    #[serde(flatten)]
+    pub site: Site,
+    pub validation: Option<Validation>,
+}
+
+/// A request to the registry of a study, or its response. Each request has a stream of its own.
+#[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
+pub enum Registry {
+    /// Asks for a certificate for this P-256 public key: with an invitation for the first, and later for a renewal.
+    Enroll { public_key: Vec<u8>, validates_only: bool },
+    /// The certificate as PEM, the seconds for which it is valid, and the study's plan.
+    Enrolled { certificate: String, lifetime_s: u64, plan: String },
+    /// Asks whether the study is complete. A combiner also reports its sites.
+    Poll { below: SiteCounts },
+    /// With `is_complete`, the final model can be fetched.
+    State { is_complete: bool },
+    /// Asks for the final model.
+    FetchModel,
+    /// The contents of the model file follow.
+    Model { payload_bytes: u64 },
+    /// The site has stored the final model. The response is [`Registry::State`].
+    HasModel,
+}
+
+impl Status {
+    /// The sites that are connected to this server, without its combiners.
+    pub fn site_counts(&self) -> SiteCounts {
+        let is_active = |id| self.workers.iter().any(|of| of.worker == id && of.state == WorkerState::Active);
+        let active =
+            || self.sites.iter().filter(|of| of.site.kind != SiteKind::Combiner && is_active(of.site.worker));
+        SiteCounts {
+            trainers: active().filter(|of| of.site.kind == SiteKind::Trainer).count() as u32,
+            validators: active()
+                .filter(|of| of.site.kind == SiteKind::Validator || of.validation.is_some())
+                .count() as u32,
+        }
+    }
+}
+
+impl Validation {
+    /// The value of one metric.
+    pub fn metric(&self, name: &str) -> Option<f64> {
+        self.metrics.iter().find(|(found, _)| found == name).map(|(_, value)| *value)
+    }
+
+    /// The mean of each metric over the results that have it, weighted by their examples.
+    pub fn mean<'a>(round: u64, results: impl IntoIterator<Item = &'a Self>) -> Self {
+        let (mut examples, mut sums) = (0_u64, BTreeMap::<&str, (f64, f64)>::new());
+        for result in results {
+            examples = examples.saturating_add(result.examples);
+            for (name, value) in &result.metrics {
+                let (sum, weight) = sums.entry(name).or_default();
+                (*sum, *weight) = (*sum + value * result.examples as f64, *weight + result.examples as f64);
+            }
+        }
+        let means = sums.into_iter().map(|(name, (sum, weight))| (name.to_owned(), sum / weight));
+        let metrics = means.filter(|(_, mean)| mean.is_finite()).take(super::METRICS_MAX).collect();
+        Self { round, examples, metrics }
+    }
+}

@@ -1,0 +1,97 @@
+//! Generates private keys that stay where they were made, and identifies keys by fingerprint.
+
+use std::fmt;
+
+use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm};
+
+use crate::identity::{Identity, IdentityError};
+
+/// An uncompressed P-256 point: this tag, and two coordinates (SEC 1, section 2.3.3).
+const POINT_TAG: u8 = 4;
+const POINT_BYTES: usize = 65;
+
+/// A private key (ECDSA, P-256).
+pub struct PrivateKey(KeyPair);
+
+/// The public half of a [`PrivateKey`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PublicKey(Vec<u8>);
+
+impl fmt::Debug for PrivateKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("PrivateKey { hidden }")
+    }
+}
+
+impl PrivateKey {
+    /// Makes a new key.
+    ///
+    /// # Errors
+    /// When the operating system gives no randomness.
+    pub fn generate() -> Result<Self, IdentityError> {
+        Ok(Self(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?))
+    }
+
+    /// Reads what [`Self::to_pem`] has written.
+    ///
+    /// # Errors
+    /// If the text is not such a key.
+    pub fn from_pem(text: &str) -> Result<Self, IdentityError> {
+        let key = KeyPair::from_pem_and_sign_algo(text, &PKCS_ECDSA_P256_SHA256);
+        key.map(Self).map_err(|error| IdentityError::Key(error.to_string()))
+    }
+
+    /// The key as PEM, which is a secret.
+    pub fn to_pem(&self) -> String {
+        self.0.serialize_pem()
+    }
+
+    /// The public half.
+    pub fn public(&self) -> PublicKey {
+        PublicKey(self.0.der_bytes().to_vec())
+    }
+
+    /// The identity of this key, given what [`RunAuthority::certify`](crate::RunAuthority::certify) has returned.
+    ///
+    /// # Errors
+    /// If the certificate is not for this key, or is not valid now.
+    pub fn identity(&self, certificates: &str) -> Result<Identity, IdentityError> {
+        Identity::from_pem(&[certificates, &self.to_pem()].concat())
+    }
+}
+
+impl PublicKey {
+    /// Takes the bytes of [`Self::as_bytes`]; `None` if they have another form.
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        (bytes.len() == POINT_BYTES && bytes[0] == POINT_TAG).then(|| Self(bytes.to_vec()))
+    }
+
+    /// The key as an uncompressed point.
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    /// As [`Connection::peer_key`](crate::Connection::peer_key) for a peer with this key.
+    pub fn fingerprint(&self) -> String {
+        fingerprint(&self.subject_public_key_info())
+    }
+}
+
+impl PublicKeyData for PublicKey {
+    fn der_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        &PKCS_ECDSA_P256_SHA256
+    }
+}
+
+/// The SHA-256 hash of a key's `SubjectPublicKeyInfo`, in hexadecimal.
+pub(crate) fn fingerprint(key_info: &[u8]) -> String {
+    ring::digest::digest(&ring::digest::SHA256, key_info)
+        .as_ref()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
+}

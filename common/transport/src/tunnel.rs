@@ -1,0 +1,90 @@
+//! Carries QUIC datagrams through a WebSocket over TLS, for networks that block UDP.
+//!
+//! Each datagram is one binary message. QUIC still authenticates both ends, so a proxy that inspects the outer TLS
+//! connection learns nothing. A client names its tunnel with a random token, from which the server derives a synthetic
+//! peer address. When the TCP connection is replaced, QUIC therefore sees only a few lost packets.
+
+mod dial;
+mod listener;
+mod outer_tls;
+mod socket;
+
+use std::net::{Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{SinkExt, StreamExt};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
+use tokio_tungstenite::tungstenite::{Error, Message};
+
+pub(crate) use dial::Dialer;
+pub use dial::{TunnelError, probe, proxy_for};
+pub use listener::{TunnelListener, TunnelTrust, UNAUTHENTICATED_MAX};
+pub use outer_tls::WebCertificate;
+
+/// An address that begins with this is reached through a tunnel: `wss://host:port`.
+pub const SCHEME: &str = "wss://";
+
+/// The path of the WebSocket request, which the token follows in hexadecimal.
+const PATH: &str = "/windlass/";
+/// The longest message. A datagram is shorter.
+const MESSAGE_BYTES_MAX: usize = 8 << 10;
+/// Datagrams that may wait in each direction. Further ones are dropped, which slows QUIC down.
+const QUEUE_MAX: usize = 512;
+/// A datagram that has waited this long is dropped too, so that a slow link does not delay heartbeats.
+const QUEUE_DELAY_MAX: Duration = Duration::from_millis(500);
+/// The longest pause in a tunnel. QUIC sends a keep-alive well within it.
+const SILENCE_MAX: Duration = Duration::from_secs(8);
+
+/// A datagram to be sent, and since when it has waited.
+type Queued = (Instant, Bytes);
+/// A datagram that has arrived, and its sender.
+type Received = (SocketAddr, Bytes);
+
+/// The peer address that stands for a tunnel. It is a unique local IPv6 address (RFC 4193), and is never routed.
+fn address_of(token: u128) -> SocketAddr {
+    (Ipv6Addr::from(0xfd << 120 | token >> 8), 1).into()
+}
+
+fn websocket_config() -> WebSocketConfig {
+    let most = Some(MESSAGE_BYTES_MAX);
+    WebSocketConfig::default().read_buffer_size(32 << 10).max_message_size(most).max_frame_size(most)
+}
+
+/// Moves datagrams in both directions, until the WebSocket ends or is silent, or `outgoing` is closed.
+async fn relay(
+    stream: WebSocketStream<impl AsyncRead + AsyncWrite + Unpin>,
+    outgoing: &mut mpsc::Receiver<Queued>,
+    (peer, incoming): (SocketAddr, &mpsc::Sender<Received>),
+) -> Result<(), Error> {
+    let (mut sink, mut messages) = stream.split();
+    let sending = async {
+        while let Some((since, datagram)) = outgoing.recv().await {
+            if since.elapsed() <= QUEUE_DELAY_MAX {
+                sink.feed(Message::Binary(datagram)).await?;
+            }
+            if outgoing.is_empty() {
+                sink.flush().await?;
+            }
+        }
+        Ok(())
+    };
+    let receiving = async {
+        while let Ok(Some(message)) = tokio::time::timeout(SILENCE_MAX, messages.next()).await {
+            if let Message::Binary(datagram) = message?
+                && incoming.send((peer, datagram)).await.is_err()
+            {
+                break;
+            }
+        }
+        Ok(())
+    };
+    tokio::select! {
+        ended = sending => ended,
+        ended = receiving => ended,
+    }
+}

@@ -1,0 +1,137 @@
+"""The strategy of a site: it pushes updates to a study, and knows nothing of the other sites."""
+
+import contextlib
+import time
+from collections.abc import Iterator
+
+import numpy as np
+from numpy.typing import NDArray
+
+from .. import _model_file
+from .._errors import refused, warn
+from .._federation import exit_after_study
+from .._windlass import StudyComplete, WindlassError
+from .updates import Updates
+
+# The launcher saves the final model under this name as soon as the study is complete.
+_FINAL_MODEL_FILE = "model.safetensors"
+_POLL_SECONDS = 0.1
+
+
+class Site(Updates):
+    """A site never replaces the server's model, and waits for the others only at the end of a round."""
+
+    def start(self) -> None:
+        try:
+            super().start()
+        except StudyComplete:
+            self.connection.has_left = True
+            exit_after_study()
+        self._validates_only = self.client.validates_only()
+        if self._validates_only and self.validate is None:
+            raise refused(
+                "`--validate-only` requires a script that validates",
+                hint="pass validate= to join(), or validation_data to a Keras fit()",
+            )
+
+    def _prepare(self) -> None:
+        with self._unless_complete():
+            super()._prepare()
+            while self._validates_only and not self.is_over:
+                if not self._has_no_more_steps:
+                    self.client.drop_out(self.client.worker())
+                    self._record_step(self.client.pull(self.values))
+                    self.load_pulled()
+                self._after_pull()
+            if self._has_no_more_steps and not self.is_over:
+                self._after_pull()
+
+    def before_step(self) -> None:
+        super().before_step()
+        if self.is_over and not self._validates_only:
+            warn(
+                "the study has ended, so the script's remaining steps have no effect",
+                hint="this is expected if the site joined late, or has more epochs than there are rounds",
+            )
+
+    def _adopt_loaded_weights(self) -> None:
+        # Otherwise they are part of this site's next update.
+        if self.step and not self.progress.steps:
+            warn(
+                "the script loaded weights after it joined, but it continues from the study's current model",
+                hint="load pretrained weights before join(), so that `windlass describe` saves them",
+            )
+            self.load_pulled()
+
+    def _synchronize(self, is_last: bool = False) -> None:
+        with self._unless_complete():
+            self._check_not_complete()
+            super()._synchronize(is_last)
+
+    def _after_pull(self) -> None:
+        if self.client.take_rejection():
+            warn(
+                "the server rejected this site's update, because it was far larger than those of the others",
+                hint="check the learning rate and the scale of the data",
+            )
+        if self.client.take_lateness():
+            warn(
+                "an update of this site arrived after its round had closed, so it does not count",
+                hint="if this recurs, ask the organizer for a longer `--round-deadline`",
+            )
+        if self._has_no_more_steps:
+            self._receive_result()
+        if not self.is_over:
+            self._validate()
+
+    def _receive_result(self) -> None:
+        """Waits for the final model, and leaves. A restarted server may continue with a round instead."""
+        self._check_not_complete()
+        self._record_step(self.client.result(self.values))
+        if not self._has_no_more_steps:
+            return self.load_pulled()
+        self._load_exact(with_values=True, with_state=False)
+        self._validate(is_final=True)
+        self._leave()
+        with contextlib.suppress(WindlassError):  # This site has what it needs.
+            self.client.leave()
+
+    def _leave(self) -> None:
+        self.connection.has_left = True
+        self._stop()
+
+    def _check_not_complete(self) -> None:
+        """The server may have exited, and a request would then wait for it forever."""
+        if (self.launcher.directory / _FINAL_MODEL_FILE).exists():
+            raise StudyComplete("the study is complete")
+
+    @contextlib.contextmanager
+    def _unless_complete(self) -> Iterator[None]:
+        """Loads the final model from the launcher's file, if this site turns out to have missed the end."""
+        try:
+            yield
+        except StudyComplete:
+            path = self.launcher.directory / _FINAL_MODEL_FILE
+            while not path.exists():
+                time.sleep(_POLL_SECONDS)
+            _model_file.load_into(self.replica, path, self.variables.names)
+            self._leave()
+
+    def mean(self, value: NDArray[np.float64], weight: float, key: str) -> NDArray[np.float64]:
+        return value
+
+    def _notice_replaced_weights(self) -> None:
+        pass
+
+    def _finish(self) -> None:
+        if self.has_loaded_weights:
+            warn(
+                "the script loaded weights after its last step, but a site ends with the study's final model",
+                hint="the organizer has the model with the best validation result, as best.safetensors",
+            )
+        self._push_remainder()
+        with self._unless_complete():
+            while not self.is_over:
+                self._receive_result()
+        assert self._stopped_at is not None
+        self.replica.write(self._stopped_at)

@@ -1,0 +1,40 @@
+"""Evaluates each global model of a study on the `validation_data` of `fit`."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from ._internals import attach_state
+from ._replica import KerasReplica, to_numpy
+
+
+def has_data(fit: Mapping[str, Any]) -> bool:
+    """Whether a call of `fit` with these local variables validates."""
+    return fit["validation_data"] is not None
+
+
+def evaluate(replica: KerasReplica, fit: Mapping[str, Any]) -> tuple[dict[str, float], int]:
+    """Returns the metrics and the number of examples, and leaves the training metrics as they were."""
+    model = replica.model
+    attach_state(model)
+    variables = model.metrics_variables
+    saved = [array.copy() for array in replica.values(variables)]
+    logs = model.evaluate(
+        fit["val_x"],
+        fit["val_y"],
+        sample_weight=fit["val_sample_weight"],
+        batch_size=fit["validation_batch_size"] or fit["batch_size"],
+        steps=fit["validation_steps"],
+        verbose=0,
+        return_dict=True,
+    )
+    # A custom `test_step` may not count its examples.
+    examples = int(model._loss_tracker and to_numpy(model._loss_tracker.count) or 1)
+    model.reset_metrics()
+    replica.assign(variables, saved)
+    metrics = {name: value for name, value in logs.items() if isinstance(value, float)}
+    accuracies = [
+        name for name in metrics if name == "acc" or name.endswith("accuracy") and "top" not in name
+    ]
+    if len(accuracies) == 1:
+        metrics["accuracy"] = metrics.pop(accuracies[0])
+    return metrics, examples

@@ -1,0 +1,133 @@
+//! Draws the sites and the combiners of a study.
+
+use serde::Serialize;
+
+use super::data::LiveRun;
+use super::markup::{Cell, Section, table};
+use crate::format::{Unit, short, single};
+
+/// The members of a study.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub struct LiveStudy {
+    /// The direct members, ordered by worker.
+    pub sites: Vec<LiveSite>,
+    /// The server, followed by its combiners.
+    pub combiners: Vec<LiveCombiner>,
+    /// The weighted mean of the sites' results for the latest model or the one before, with the earlier round of those.
+    pub mean: Option<LiveValidation>,
+}
+
+/// A site, or a combiner as its server sees it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub struct LiveSite {
+    /// The name in its invitation.
+    pub name: String,
+    /// Its number as a worker and as a client.
+    pub worker: u32,
+    /// `trainer`, `validator` or `combiner`.
+    pub role: &'static str,
+    /// `online`, `offline`, `left` or `revoked`.
+    pub state: &'static str,
+    /// Its latest result.
+    pub validation: Option<LiveValidation>,
+}
+
+/// A server or a combiner, with the sites that are connected to it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub struct LiveCombiner {
+    /// Its name.
+    pub name: String,
+    /// As [`LiveSite::state`], or `this server`.
+    pub state: String,
+    /// The sites that train.
+    pub trainers: u32,
+    /// The sites that evaluate the global model, whether or not they also train.
+    pub validators: u32,
+}
+
+/// The metrics of a global model on held-out data.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub struct LiveValidation {
+    /// The number of rounds that the model has had.
+    pub round: u64,
+    /// The number of held-out examples.
+    pub examples: u64,
+    /// The metrics by name.
+    pub metrics: Vec<(String, f64)>,
+}
+
+impl LiveValidation {
+    fn metric(&self, name: &str) -> Option<f64> {
+        self.metrics.iter().find(|(found, _)| found == name).map(|(_, value)| *value)
+    }
+}
+
+pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
+    let [sites, combiners] =
+        run.study.as_ref().map(|study| [sites(study), combiners(study)]).unwrap_or_default();
+    vec![Section::new("sites", sites), Section::new("combiners", combiners)]
+}
+
+fn sites(study: &LiveStudy) -> String {
+    let row = |name: &str, role: &str, state: Cell, result: Option<&LiveValidation>| {
+        let others = result.into_iter().flat_map(|result| &result.metrics);
+        let others = others.filter(|(name, _)| name != "accuracy" && name != "loss");
+        [
+            Cell::text(name),
+            Cell::text(role),
+            state,
+            Cell::count(result.map(|result| result.round)),
+            Cell::count(result.map(|result| result.examples)),
+            Cell::optional(Unit::Share, result.and_then(|result| result.metric("accuracy"))),
+            Cell::optional(Unit::Loss, result.and_then(|result| result.metric("loss"))),
+            Cell::words(
+                &Vec::from_iter(others.map(|(name, value)| format!("{name} {}", short(*value)))).join(", "),
+            ),
+        ]
+    };
+    let rows = study
+        .sites
+        .iter()
+        .map(|site| row(&site.name, site.role, state(site.state), site.validation.as_ref()));
+    let mean = study.mean.iter().map(|mean| row("weighted mean", "", Cell::text(""), Some(mean)));
+    let heads =
+        ["site", "role", "state", "after round", "held-out examples", "accuracy", "loss", "other metrics"];
+    let note =
+        worst(study).unwrap_or_else(|| "No site has reported a validation accuracy or loss yet.".into());
+    table("Sites", heads, rows.chain(mean), &note)
+}
+
+/// Names the site with the lowest accuracy, or else with the highest loss, among those in the mean.
+fn worst(study: &LiveStudy) -> Option<String> {
+    let round = study.mean.as_ref()?.round;
+    let lowest = |metric, sign: f64| {
+        let result =
+            |site: &LiveSite| site.validation.as_ref().filter(|result| result.round >= round)?.metric(metric);
+        let results = study.sites.iter().filter_map(|site| Some((&site.name, result(site)?)));
+        results.min_by(|a, b| (sign * a.1).total_cmp(&(sign * b.1)))
+    };
+    let by_accuracy =
+        lowest("accuracy", 1.0).map(|(name, value)| (name, "an accuracy", single(Unit::Share, value)));
+    let (name, metric, value) = by_accuracy
+        .or_else(|| lowest("loss", -1.0).map(|(name, value)| (name, "a loss", single(Unit::Loss, value))))?;
+    Some(format!("The worst site is {name}, with {metric} of {value}."))
+}
+
+fn combiners(study: &LiveStudy) -> String {
+    let rows = study.combiners.iter().map(|combiner| {
+        let [trainers, validators] =
+            [combiner.trainers, combiner.validators].map(|count| Cell::count(Some(count)));
+        [Cell::text(&combiner.name), state(&combiner.state), trainers, validators]
+    });
+    let heads = ["name", "state", "active trainers", "active validators"];
+    table("Server and combiners", heads, rows, "Each row counts the sites that are connected directly to it.")
+}
+
+fn state(state: &str) -> Cell {
+    let class = match state {
+        "online" | "this server" => "good",
+        "offline" => "bad",
+        _ => "away",
+    };
+    Cell::dotted(class, state)
+}

@@ -1,0 +1,286 @@
+//! Accepts the connections of a study over UDP and through tunnels, and admits only the keys in its roster.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, watch};
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{sleep, timeout};
+use windlass_common::ids::WorkerId;
+use windlass_common::wire::{STUDY_COMPLETE, Site, SiteCounts};
+use windlass_transport::tunnel::{TunnelListener, WebCertificate};
+use windlass_transport::{Connection, Endpoint, Incoming, Limits, Role};
+
+use crate::directory::StudyDirectory;
+use crate::error::StudyError;
+use crate::roster::{Line, Roster};
+use crate::{Notify, now_s, registry};
+
+/// The most connections that one key may have open. A further one replaces the oldest.
+pub const CONNECTIONS_PER_KEY_MAX: usize = 8;
+/// The time between two readings of the roster, which bounds how long a revoked member stays connected.
+const ROSTER_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the last responses may take to arrive.
+const FAREWELL: Duration = Duration::from_secs(3);
+
+/// How a study's server listens.
+#[derive(Debug)]
+pub struct GateOptions {
+    /// The address of both the UDP socket and the TCP listener.
+    pub listen: SocketAddr,
+    /// The limits of each.
+    pub limits: Limits,
+    /// The certificate for the TLS connection around a tunnel, if not the study's own.
+    pub web_certificate: Option<WebCertificate>,
+    /// How long a site's certificate is valid.
+    pub certificate_lifetime: Duration,
+    /// Whether sites may enroll only to validate, which requires rounds.
+    pub allows_validators: bool,
+    /// Reports enrollments and deliveries.
+    pub notify: Notify,
+}
+
+/// The result of a study.
+#[derive(Clone, Debug)]
+pub struct FinalModel {
+    /// Its file.
+    pub path: PathBuf,
+    /// A digest of the file, by which the roster records who has it.
+    pub digest: String,
+}
+
+/// The front of a study's server. Dropping it stops accepting connections.
+#[derive(Debug)]
+pub struct Gate {
+    shared: Arc<Shared>,
+    udp: Endpoint,
+    training: Endpoint,
+    _tasks: JoinSet<()>,
+}
+
+/// What the tasks of a gate share.
+#[derive(Debug)]
+pub(crate) struct Shared {
+    pub(crate) study: StudyDirectory,
+    pub(crate) certificate_lifetime: Duration,
+    pub(crate) allows_validators: bool,
+    pub(crate) notify: Notify,
+    pub(crate) plan: watch::Sender<String>,
+    pub(crate) model: watch::Sender<Option<FinalModel>>,
+    roster: watch::Sender<Roster>,
+    /// Held from reading the file until the result is published, so that an older roster cannot replace a newer one.
+    reading: Mutex<()>,
+    below: Mutex<BTreeMap<WorkerId, SiteCounts>>,
+    sites: watch::Sender<Vec<Site>>,
+    /// The admitted connections, oldest first.
+    connections: Mutex<Vec<Connection>>,
+    tunnels: TunnelListener,
+    to_training: mpsc::Sender<Connection>,
+}
+
+impl Gate {
+    /// Starts listening. Sites that enroll get `plan`.
+    ///
+    /// # Errors
+    /// If the study's files cannot be read, or the address cannot be bound.
+    pub fn open(study: StudyDirectory, plan: String, options: GateOptions) -> Result<Self, StudyError> {
+        let GateOptions { listen, limits, web_certificate, certificate_lifetime, allows_validators, notify } =
+            options;
+        let (identity, roster) = (study.server()?, study.roster()?);
+        let udp = Endpoint::bind(listen, &identity, &limits)?;
+        let tunnels =
+            TunnelListener::bind(udp.local_address().unwrap_or(listen), &identity, &limits, web_certificate)?;
+        let (tunneled, (training, to_training)) = (tunnels.endpoint().clone(), udp.gated());
+        let shared = Arc::new(Shared {
+            study,
+            certificate_lifetime,
+            allows_validators,
+            notify,
+            plan: watch::Sender::new(plan),
+            model: watch::Sender::default(),
+            roster: watch::Sender::default(),
+            reading: Mutex::default(),
+            below: Mutex::default(),
+            sites: watch::Sender::default(),
+            connections: Mutex::default(),
+            tunnels,
+            to_training,
+        });
+        shared.publish(roster);
+        let mut tasks = JoinSet::new();
+        tasks.spawn(accept(udp.clone(), Arc::clone(&shared)));
+        tasks.spawn(accept(tunneled, Arc::clone(&shared)));
+        tasks.spawn(follow_roster(Arc::clone(&shared)));
+        Ok(Self { shared, udp, training, _tasks: tasks })
+    }
+
+    /// The endpoint that accepts the admitted connections for training.
+    pub fn training(&self) -> &Endpoint {
+        &self.training
+    }
+
+    /// The sites that have enrolled.
+    pub fn sites(&self) -> watch::Receiver<Vec<Site>> {
+        self.shared.sites.subscribe()
+    }
+
+    /// Replaces the plan that sites get.
+    pub fn set_plan(&self, plan: String) {
+        self.shared.plan.send_replace(plan);
+    }
+
+    /// Ends training, and offers the final model.
+    pub fn offer(&self, model: FinalModel) {
+        self.shared.model.send_replace(Some(model));
+        self.shared.enforce();
+    }
+
+    /// The names of the enrolled sites that lack the final model and can still fetch it.
+    pub fn undelivered(&self) -> Vec<String> {
+        let digest = self.shared.model.borrow().as_ref().map(|model| model.digest.clone());
+        let roster = self.shared.roster.borrow();
+        let enrolled = roster.invitees().iter().filter(|site| site.enrollment.is_some() && !site.is_revoked);
+        enrolled
+            .filter(|site| site.delivered != digest && site.expires() > now_s())
+            .map(|site| site.name.clone())
+            .collect()
+    }
+
+    /// Waits until no site is [undelivered](Self::undelivered), and the last one knows that.
+    pub async fn delivered(&self) {
+        let mut changes = self.shared.roster.subscribe();
+        while !self.undelivered().is_empty() {
+            let _ = timeout(ROSTER_INTERVAL, changes.changed()).await;
+        }
+        let open = self.shared.connections.lock().clone();
+        let closed = async {
+            for connection in open.iter().filter(|connection| matches!(connection.peer(), Role::Worker(_))) {
+                connection.closed().await;
+            }
+        };
+        let _ = timeout(FAREWELL, closed).await;
+    }
+
+    /// Closes all connections, and tells their peers.
+    pub async fn close(self) {
+        tokio::join!(self.udp.shutdown(FAREWELL), self.shared.tunnels.endpoint().shutdown(FAREWELL));
+    }
+}
+
+impl Shared {
+    /// The number of the invitation that a connection's peer holds, if the roster still admits it.
+    pub(crate) fn invitation_of(&self, connection: &Connection) -> Result<u32, String> {
+        self.roster.borrow().admit(connection.peer(), connection.peer_key()).map(|invitee| invitee.number)
+    }
+
+    /// Appends to the roster, off the runtime's threads.
+    pub(crate) async fn change(
+        self: &Arc<Self>,
+        decide: impl FnOnce(&Roster) -> Result<Vec<Line>, StudyError> + Send + 'static,
+    ) -> Result<Roster, StudyError> {
+        self.refresh(|study| study.change(decide)).await
+    }
+
+    pub(crate) fn set_below(&self, combiner: WorkerId, counts: SiteCounts) {
+        self.below.lock().insert(combiner, counts);
+    }
+
+    async fn refresh(
+        self: &Arc<Self>,
+        read: impl FnOnce(&StudyDirectory) -> Result<Roster, StudyError> + Send + 'static,
+    ) -> Result<Roster, StudyError> {
+        let shared = Arc::clone(self);
+        let reading = spawn_blocking(move || {
+            let _reading = shared.reading.lock();
+            read(&shared.study).inspect(|roster| shared.publish(roster.clone()))
+        });
+        reading.await.unwrap_or_else(|_| Err(StudyError::Unreachable("the server is shutting down".into())))
+    }
+
+    fn publish(&self, roster: Roster) {
+        let sites = roster.sites(|combiner| self.below.lock().get(&combiner).copied().unwrap_or_default());
+        self.sites.send_if_modified(|known| std::mem::replace(known, sites.clone()) != sites);
+        self.roster.send_replace(roster);
+        self.enforce();
+    }
+
+    /// Closes the connections that would no longer be admitted.
+    fn enforce(&self) {
+        let mut connections = self.connections.lock();
+        connections.retain(|connection| {
+            self.check(connection).inspect_err(|reason| connection.deny(reason)).is_ok()
+                && !connection.is_closed()
+        });
+    }
+
+    fn check(&self, connection: &Connection) -> Result<(), String> {
+        let (role, is_for_registry) = (connection.peer(), connection.is_for_registry());
+        if role != Role::Observer {
+            self.invitation_of(connection)?;
+        }
+        match role {
+            _ if is_for_registry => Ok(()),
+            Role::Invite(_) => Err("an invitation may only enroll".into()),
+            _ if self.model.borrow().is_some() => Err(STUDY_COMPLETE.into()),
+            _ => Ok(()),
+        }
+    }
+
+    fn add(&self, connection: &Connection) {
+        let mut connections = self.connections.lock();
+        connections.retain(|open| !open.is_closed());
+        connections.push(connection.clone());
+        let mut of_key = connections.iter().rev().filter(|open| open.peer_key() == connection.peer_key());
+        if let Some(oldest) = of_key.nth(CONNECTIONS_PER_KEY_MAX) {
+            oldest.close(0, "this key has too many connections");
+        }
+    }
+}
+
+async fn accept(endpoint: Endpoint, shared: Arc<Shared>) {
+    while let Some(incoming) = endpoint.accept().await {
+        incoming.spawn(|incoming| admit(incoming, Arc::clone(&shared)));
+    }
+}
+
+async fn admit(incoming: Incoming, shared: Arc<Shared>) {
+    let check = |connection: &Connection| {
+        let (role, address) = (connection.peer(), connection.remote_address());
+        if role != Role::Observer {
+            // An invitation or a revocation may be newer than the last reading of the roster.
+            let _reading = shared.reading.lock();
+            shared.study.roster().into_iter().for_each(|roster| shared.publish(roster));
+        }
+        shared.check(connection).inspect_err(|reason| {
+            if reason != STUDY_COMPLETE {
+                tracing::warn!(%role, %address, reason, "denied a connection");
+            }
+        })
+    };
+    let Ok(connection) = incoming.finish_if(check).await else { return };
+    shared.add(&connection);
+    let _trust = shared.tunnels.trust(connection.remote_address());
+    if connection.is_for_registry() {
+        registry::serve(&connection, &shared).await;
+    } else if shared.to_training.try_send(connection.clone()).is_err() {
+        connection.close(0, "the server is busy");
+    }
+    connection.closed().await;
+}
+
+/// Rereads the roster. While it cannot be read, the last valid one applies.
+async fn follow_roster(shared: Arc<Shared>) {
+    let mut was_valid = true;
+    loop {
+        sleep(ROSTER_INTERVAL).await;
+        let read = shared.refresh(StudyDirectory::roster).await;
+        if let (Err(error), true) = (&read, was_valid) {
+            tracing::error!(%error, "the members cannot change until the roster is repaired");
+        }
+        was_valid = read.is_ok();
+    }
+}

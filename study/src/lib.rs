@@ -1,0 +1,36 @@
+//! Decides who takes part in a study, and connects its sites to its server.
+//!
+//! The organizer's side is a [`StudyDirectory`] with a [`Roster`], and the [`Gate`] that admits what the roster lists.
+//! A site's side is a [`Member`], which it becomes with an [`Invitation`]. Training itself is the business of
+//! `windlass-ps` and `windlass-worker`.
+
+mod directory;
+mod error;
+mod files;
+mod gate;
+mod invitation;
+mod member;
+mod registry;
+mod roster;
+mod route;
+
+pub use directory::{ROSTER_FILE, StudyDirectory};
+pub use error::StudyError;
+pub use gate::{CONNECTIONS_PER_KEY_MAX, FinalModel, Gate, GateOptions};
+pub use invitation::{Invitation, Kind, check_address, check_name};
+pub use member::Member;
+pub use roster::{Enrollment, Invitee, Roster};
+pub use route::{Stage, Via, check_route};
+
+/// Shows a line of text to the operator.
+pub type Notify = fn(&str);
+
+/// The part of a key's fingerprint that operators compare: 128 bits.
+pub fn short_fingerprint(fingerprint: &str) -> &str {
+    fingerprint.get(..32).unwrap_or(fingerprint)
+}
+
+/// The time in seconds since 1970.
+pub fn now_s() -> u64 {
+    std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}

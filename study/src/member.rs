@@ -1,0 +1,272 @@
+//! Keeps a site enrolled in its study: its key, its certificate and its route to the server.
+
+use std::fs::File;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+use windlass_common::plan::Plan;
+use windlass_common::wire::{Body, HEADER_BYTES_MAX, Registry, SiteCounts};
+use windlass_transport::tunnel::SCHEME;
+use windlass_transport::{FrameReceiver, Identity, Priority, PrivateKey};
+
+use crate::error::StudyError;
+use crate::invitation::Invitation;
+use crate::registry::{PATIENCE, PIECE_BYTES, encode, receive};
+use crate::route::{self, Route, Via};
+use crate::{Notify, files, now_s, short_fingerprint};
+
+/// The address at which training reaches the server. It is read again for every attempt to connect.
+const ADDRESS_FILE: &str = "coordinator";
+const STUDY_ID_FILE: &str = "private/study";
+const LOCK_FILE: &str = "private/site.lock";
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const FAREWELL: Duration = Duration::from_secs(1);
+
+/// A site, a combiner or a viewer, on its own machine.
+///
+/// Requests wait for the server for as long as it takes, and are cancel safe.
+#[derive(Debug)]
+pub struct Member {
+    invitation: Invitation,
+    directory: PathBuf,
+    key: PrivateKey,
+    via: Via,
+    validates_only: bool,
+    notify: Notify,
+    route: Option<Route>,
+    /// When the certificate is half expired, in seconds since 1970.
+    renew_at_s: u64,
+    /// Whether the operator has been told that the server cannot be reached.
+    is_waiting: bool,
+    _lock: File,
+}
+
+impl Member {
+    /// Opens or creates the member's directory. Its key is saved before the server learns of it.
+    ///
+    /// # Errors
+    /// If the directory belongs to another study, is in use, or cannot be written.
+    pub fn open(
+        invitation: Invitation,
+        directory: &Path,
+        (via, validates_only): (Via, bool),
+        notify: Notify,
+    ) -> Result<Self, StudyError> {
+        let (shown, id_file) = (directory.display(), directory.join(STUDY_ID_FILE));
+        let lock = files::lock(&directory.join(LOCK_FILE), || format!("another process is using {shown}"))?;
+        if !id_file.exists() {
+            files::write_private(&id_file, &invitation.study_id)?;
+        } else if files::read_small(&id_file)? != invitation.study_id {
+            return Err(StudyError::Usage(format!(
+                "{shown} belongs to another study; hint: use another directory"
+            )));
+        }
+        let key = files::load_or_generate_key(&directory.join(format!("private/{}.key", invitation.number)))?;
+        let directory = std::path::absolute(directory).map_err(StudyError::reading(directory))?;
+        Ok(Self {
+            invitation,
+            directory,
+            key,
+            via,
+            validates_only,
+            notify,
+            route: None,
+            renew_at_s: 0,
+            is_waiting: false,
+            _lock: lock,
+        })
+    }
+
+    /// The identity with which a holder of this invitation connects: its own if it has enrolled in this directory.
+    ///
+    /// # Errors
+    /// If that has expired, and so has the invitation.
+    pub fn identity_in(invitation: &Invitation, directory: &Path) -> Result<Identity, StudyError> {
+        let is_same_study =
+            files::read_small(&directory.join(STUDY_ID_FILE)).is_ok_and(|id| id == invitation.study_id);
+        let file = identity_file(invitation, directory);
+        if !is_same_study || !file.exists() {
+            return invitation.identity();
+        }
+        Identity::load(&file).or_else(|error| {
+            let problem = match error.is_expired() {
+                true => format!(
+                    "the certificate of {} has expired; hint: ask the organizer for a new invitation",
+                    invitation.name
+                ),
+                false => error.to_string(),
+            };
+            invitation.identity().map_err(|_| StudyError::Rejected(problem))
+        })
+    }
+
+    /// The short fingerprint of this member's key, which the organizer sees too.
+    pub fn fingerprint(&self) -> String {
+        short_fingerprint(&self.key.public().fingerprint()).to_owned()
+    }
+
+    /// The identity for training. It exists after [`Self::enroll`], and is replaced by each renewal.
+    pub fn identity_file(&self) -> PathBuf {
+        identity_file(&self.invitation, &self.directory)
+    }
+
+    /// The file with the server's address, which follows the route that works.
+    pub fn address_file(&self) -> PathBuf {
+        self.directory.join(ADDRESS_FILE)
+    }
+
+    /// Enrolls or renews, and returns the study's plan.
+    ///
+    /// # Errors
+    /// If the server rejects this member, or its files cannot be written.
+    pub async fn enroll(&mut self) -> Result<Plan, StudyError> {
+        let (public_key, validates_only) = (self.key.public().as_bytes().to_vec(), self.validates_only);
+        let (Registry::Enrolled { certificate, lifetime_s, plan }, _) =
+            self.request(Registry::Enroll { public_key, validates_only }).await?
+        else {
+            return Err(unexpected());
+        };
+        let was_invited = self.route.as_ref().is_some_and(Route::is_of_invitation);
+        files::write_private(&self.identity_file(), self.key.identity(&certificate)?.to_pem())?;
+        self.renew_at_s = now_s() + lifetime_s / 2;
+        if was_invited {
+            self.disconnect().await;
+        }
+        Plan::parse(&plan)
+            .map_err(|error| StudyError::Rejected(format!("the study's plan cannot be used: {error}")))
+    }
+
+    /// Returns whether the study is complete, within about a second, and renews the certificate if that is due. A
+    /// combiner reports its own sites with `below`.
+    ///
+    /// # Errors
+    /// As [`Self::enroll`].
+    pub async fn poll(&mut self, below: SiteCounts) -> Result<bool, StudyError> {
+        if now_s() >= self.renew_at_s {
+            self.enroll().await?;
+        }
+        match self.request(Registry::Poll { below }).await? {
+            (Registry::State { is_complete }, _) => Ok(is_complete),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Waits until the study is complete, and saves its final model.
+    ///
+    /// # Errors
+    /// As [`Self::enroll`].
+    pub async fn download(&mut self, path: &Path, below: impl Fn() -> SiteCounts) -> Result<(), StudyError> {
+        loop {
+            if self.poll(below()).await?
+                && let (Registry::Model { payload_bytes }, mut receiver) =
+                    self.request(Registry::FetchModel).await?
+                && save(&mut receiver, payload_bytes, path).await.map_err(StudyError::writing(path))?
+            {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Tells the server that this member has the final model. The server may exit before its response arrives, so this
+    /// gives up after a while.
+    pub async fn confirm(&mut self) {
+        let _ = timeout(PATIENCE, self.request(Registry::HasModel)).await;
+        self.disconnect().await;
+    }
+
+    /// Waits until the server can be reached, and updates the [address](Self::address_file).
+    ///
+    /// # Errors
+    /// As [`Self::enroll`].
+    pub async fn reach(&mut self) -> Result<(), StudyError> {
+        loop {
+            match self.connect().await {
+                Err(StudyError::Unreachable(reason)) => self.wait_after(&reason).await,
+                connected => return connected.map(drop),
+            }
+        }
+    }
+
+    /// Closes the connection to the registry.
+    pub async fn disconnect(&mut self) {
+        if let Some(route) = self.route.take() {
+            route.endpoint.shutdown(FAREWELL).await;
+        }
+    }
+
+    async fn request(&mut self, request: Registry) -> Result<(Registry, FrameReceiver), StudyError> {
+        loop {
+            match self.try_request(request.clone()).await {
+                Err(StudyError::Unreachable(reason)) => self.wait_after(&reason).await,
+                response => return response,
+            }
+        }
+    }
+
+    async fn try_request(&mut self, request: Registry) -> Result<(Registry, FrameReceiver), StudyError> {
+        let connection = self.connect().await?.connection.clone();
+        let exchange = async {
+            let (mut sender, mut receiver) = connection.open_stream(Priority::Normal).await.ok()?;
+            sender.send(&encode(Body::Registry(request)), []).await.and_then(|()| sender.finish()).ok()?;
+            receiver.set_patience(PATIENCE);
+            Some((receive(&mut receiver, HEADER_BYTES_MAX).await?, receiver))
+        };
+        match timeout(PATIENCE, exchange).await {
+            Ok(Some((Body::Registry(response), receiver))) => Ok((response, receiver)),
+            Ok(Some((Body::Refused(reason), _))) => {
+                Err(StudyError::Rejected(reason.to_string().replace(char::is_control, " ")))
+            }
+            Ok(Some(_)) => Err(unexpected()),
+            // The next attempt to connect tells whether the server is gone or has revoked this member.
+            Ok(None) | Err(_) => Err(StudyError::Unreachable(String::new())),
+        }
+    }
+
+    async fn connect(&mut self) -> Result<&Route, StudyError> {
+        if let Some(route) = self.route.take().filter(|route| !route.connection.is_closed()) {
+            return Ok(self.route.insert(route));
+        }
+        let identity = Self::identity_in(&self.invitation, &self.directory)?;
+        let route = route::connect(&self.invitation.address, &identity, self.via).await?;
+        let is_new = !files::read_small(&self.address_file()).is_ok_and(|known| known == route.address);
+        if is_new {
+            files::write_private(&self.address_file(), &route.address)?;
+        }
+        if std::mem::take(&mut self.is_waiting) || is_new {
+            let how = if route.address.starts_with(SCHEME) { "through a TCP tunnel" } else { "over UDP" };
+            (self.notify)(&format!("connected to {} {how}", self.invitation.address));
+        }
+        Ok(self.route.insert(route))
+    }
+
+    async fn wait_after(&mut self, reason: &str) {
+        self.route = None;
+        if !reason.is_empty() && !std::mem::replace(&mut self.is_waiting, true) {
+            (self.notify)(&format!("waiting for the server: {reason}"));
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+fn identity_file(invitation: &Invitation, directory: &Path) -> PathBuf {
+    directory.join(format!("private/{}.pem", invitation.number))
+}
+
+fn unexpected() -> StudyError {
+    StudyError::Rejected("the server sent an unexpected response".into())
+}
+
+/// Writes a payload to a file, whole or not at all. Returns false if the stream breaks.
+async fn save(receiver: &mut FrameReceiver, bytes: u64, path: &Path) -> std::io::Result<bool> {
+    let (mut file, mut buffer) = (files::temporary_for(path)?, vec![0; PIECE_BYTES]);
+    for start in (0..bytes).step_by(PIECE_BYTES) {
+        let piece = &mut buffer[..(bytes - start).min(PIECE_BYTES as u64) as usize];
+        if receiver.payload(piece).await.is_err() {
+            return Ok(false);
+        }
+        file.write_all(piece)?;
+    }
+    files::persist(file, path).map(|()| true)
+}

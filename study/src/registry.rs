@@ -1,0 +1,186 @@
+//! Answers the requests that are not about training: enrollment, renewal and the final model.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use rkyv::util::AlignedVec;
+use tokio::io::AsyncReadExt;
+use tokio::time::timeout;
+use windlass_common::wire::{Body, Envelope, Header, Registry, Reject};
+use windlass_transport::{Connection, FrameError, FrameReceiver, FrameSender, PublicKey, Role};
+
+use crate::error::StudyError;
+use crate::gate::{FinalModel, Shared};
+use crate::roster::{Line, Roster};
+use crate::{now_s, short_fingerprint};
+
+/// The longest request.
+const REQUEST_BYTES_MAX: usize = 1024;
+/// How long a peer may take to send a request, or pause in the middle of a response.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+/// How long a poll waits for the study to complete.
+const POLL_WAIT: Duration = Duration::from_secs(1);
+/// The bytes of a model that are in memory at once.
+pub(crate) const PIECE_BYTES: usize = 1 << 20;
+
+/// Serves one request after another, until the connection ends.
+pub(crate) async fn serve(connection: &Connection, shared: &Arc<Shared>) {
+    while let Ok((mut sender, mut receiver)) = connection.accept_stream().await {
+        sender.set_patience(PATIENCE);
+        let Ok(Some(request)) = timeout(PATIENCE, receive(&mut receiver, REQUEST_BYTES_MAX)).await else {
+            return connection.close(0, "no valid request");
+        };
+        if let Err(error) = respond(request, connection, shared, &mut sender).await {
+            tracing::debug!(peer = %connection.peer(), %error, "a response was not delivered");
+        }
+    }
+}
+
+/// Reads one message; `None` if the stream breaks or holds something else.
+pub(crate) async fn receive(receiver: &mut FrameReceiver, limit: usize) -> Option<Body> {
+    let mut buffer = AlignedVec::new();
+    let bytes = receiver.header(limit, &mut buffer).await.ok()??;
+    Some(match Header::decode(bytes) {
+        Ok(header) => header.body,
+        Err(error) => Body::Refused(Reject::Malformed { reason: error.to_string() }),
+    })
+}
+
+pub(crate) fn encode(body: Body) -> AlignedVec {
+    let mut buffer = AlignedVec::new();
+    Envelope::default().header(body).encode(&mut buffer).expect("a plan fits into a header");
+    buffer
+}
+
+async fn respond(
+    request: Body,
+    connection: &Connection,
+    shared: &Arc<Shared>,
+    sender: &mut FrameSender,
+) -> Result<(), FrameError> {
+    let (peer, model) = (connection.peer(), shared.model.borrow().clone());
+    let response = match (request, peer, model) {
+        (
+            Body::Registry(Registry::Enroll { public_key, validates_only }),
+            Role::Invite(_) | Role::Worker(_),
+            _,
+        ) => enroll(connection, shared, &public_key, validates_only).await,
+        (Body::Registry(Registry::Poll { below }), Role::Worker(worker), _) => {
+            shared.set_below(worker, below);
+            let mut model = shared.model.subscribe();
+            Ok(Registry::State {
+                is_complete: timeout(POLL_WAIT, model.wait_for(Option::is_some)).await.is_ok(),
+            })
+        }
+        (Body::Registry(Registry::FetchModel), Role::Worker(_), Some(model)) => {
+            return send_model(&model, sender).await;
+        }
+        (Body::Registry(Registry::HasModel), Role::Worker(_), Some(model)) => {
+            delivered(connection, shared, model).await
+        }
+        (Body::Registry(Registry::FetchModel | Registry::HasModel), Role::Worker(_), None) => {
+            Ok(Registry::State { is_complete: false })
+        }
+        // The peer's version differs.
+        (Body::Refused(malformed @ Reject::Malformed { .. }), ..) => {
+            return send(Body::Refused(malformed), sender).await;
+        }
+        (other, ..) => {
+            tracing::warn!(%peer, kind = other.name(), "rejected a message that this role may not send");
+            return send(Body::Refused(Reject::NotAllowed { role: peer.to_string() }), sender).await;
+        }
+    };
+    match response {
+        Ok(response) => send(Body::Registry(response), sender).await,
+        Err(StudyError::Rejected(reason)) => {
+            tracing::warn!(%peer, reason, "rejected an enrollment");
+            send(Body::Refused(Reject::InvalidCall { reason }), sender).await
+        }
+        Err(error) => {
+            // The fault is the server's, so the site gets no response and asks again.
+            tracing::error!(%peer, %error, "could not answer a site");
+            Ok(())
+        }
+    }
+}
+
+async fn send(body: Body, sender: &mut FrameSender) -> Result<(), FrameError> {
+    sender.send(&encode(body), []).await?;
+    sender.finish()
+}
+
+async fn enroll(
+    connection: &Connection,
+    shared: &Arc<Shared>,
+    public_key: &[u8],
+    validates_only: bool,
+) -> Result<Registry, StudyError> {
+    let number = shared.invitation_of(connection).map_err(StudyError::Rejected)?;
+    if validates_only && !shared.allows_validators {
+        return Err(StudyError::Rejected("`--validate-only` requires a study with `--mode fedavg`".into()));
+    }
+    let public_key =
+        PublicKey::from_bytes(public_key).ok_or_else(|| StudyError::Rejected("invalid public key".into()))?;
+    let (key, lifetime_s, notify) =
+        (public_key.fingerprint(), shared.certificate_lifetime.as_secs(), shared.notify);
+    let decide = move |roster: &Roster| {
+        let (invitee, expires) = (roster.invitee_numbered(number)?, now_s() + lifetime_s);
+        match &invitee.enrollment {
+            // A site that keeps asking must not fill the roster.
+            Some(known)
+                if (&known.key, known.validates_only) == (&key, validates_only)
+                    && known.expires.abs_diff(expires) <= lifetime_s / 10 =>
+            {
+                return Ok(Vec::new());
+            }
+            Some(_) => {}
+            None => notify(&format!("{} enrolled with the key {}", invitee.name, short_fingerprint(&key))),
+        }
+        Ok(vec![Line::Enrolled { number, key, validates_only, expires }])
+    };
+    let roster = shared.change(decide).await?;
+    let invitee = roster.invitee_numbered(number)?;
+    let slot = invitee.slot.ok_or_else(|| StudyError::Rejected("a viewer cannot enroll".into()))?;
+    let lifetime_s = invitee.expires().saturating_sub(now_s());
+    let certificate =
+        shared.study.authority.certify(Role::Worker(slot), &public_key, Duration::from_secs(lifetime_s))?;
+    Ok(Registry::Enrolled { certificate, lifetime_s, plan: shared.plan.borrow().clone() })
+}
+
+async fn delivered(
+    connection: &Connection,
+    shared: &Arc<Shared>,
+    model: FinalModel,
+) -> Result<Registry, StudyError> {
+    let (number, notify) = (shared.invitation_of(connection).map_err(StudyError::Rejected)?, shared.notify);
+    let decide = move |roster: &Roster| {
+        let invitee = roster.invitee_numbered(number)?;
+        if invitee.delivered.as_ref() == Some(&model.digest) {
+            return Ok(Vec::new());
+        }
+        notify(&format!("{} has the final model", invitee.name));
+        Ok(vec![Line::Delivered { number, model: model.digest }])
+    };
+    shared.change(decide).await.map(|_| Registry::State { is_complete: true })
+}
+
+async fn send_model(model: &FinalModel, sender: &mut FrameSender) -> Result<(), FrameError> {
+    let unreadable =
+        |error| tracing::error!(%error, path = %model.path.display(), "could not read the final model");
+    let opened = async {
+        let file = tokio::fs::File::open(&model.path).await?;
+        Ok::<_, std::io::Error>((file.metadata().await?.len(), file))
+    };
+    let Ok((payload_bytes, mut file)) = opened.await.map_err(unreadable) else { return Ok(()) };
+    sender.begin(&encode(Body::Registry(Registry::Model { payload_bytes })), []).await?;
+    for start in (0..payload_bytes).step_by(PIECE_BYTES) {
+        let mut piece = vec![0; PIECE_BYTES.min((payload_bytes - start) as usize)];
+        if file.read_exact(&mut piece).await.map_err(unreadable).is_err() {
+            return Ok(());
+        }
+        sender.chunk(Bytes::from(piece)).await?;
+    }
+    sender.end()?;
+    sender.finish()
+}

@@ -1,0 +1,156 @@
+//! Finds out whether a study's server is reached over UDP or through a tunnel, and what blocks either.
+
+use std::time::Duration;
+
+use windlass_common::ids::ServerId;
+use windlass_transport::tunnel::{self, SCHEME, TunnelError};
+use windlass_transport::{
+    CongestionControl, Connection, Endpoint, Identity, Limits, Role, TransportError, resolve,
+};
+
+use crate::error::StudyError;
+
+/// How long UDP may go without a response before a site uses the tunnel.
+const UDP_WAIT: Duration = Duration::from_secs(3);
+/// How long a connection through a tunnel may take.
+const TUNNEL_WAIT: Duration = Duration::from_secs(10);
+const SERVER: Role = Role::Server(ServerId(0));
+
+/// How a site reaches its server.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Via {
+    /// Through the tunnel if a proxy is set or UDP gets no response, and otherwise over UDP.
+    #[default]
+    Auto,
+    /// Only over UDP.
+    Udp,
+    /// Only through the tunnel.
+    Tcp,
+}
+
+/// The result of one stage of connecting.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Stage {
+    /// `name resolution`, `UDP`, `TCP`, `proxy`, `TLS`, `WebSocket` or `identity`.
+    pub name: &'static str,
+    /// What was found, or what went wrong.
+    pub result: Result<String, String>,
+}
+
+/// An open connection to the registry.
+#[derive(Debug)]
+pub(crate) struct Route {
+    /// The address for further connections, which has a scheme if it is that of a tunnel.
+    pub(crate) address: String,
+    pub(crate) connection: Connection,
+    pub(crate) endpoint: Endpoint,
+}
+
+impl Route {
+    /// Whether it was opened with an invitation, and so can only enroll.
+    pub(crate) fn is_of_invitation(&self) -> bool {
+        matches!(self.endpoint.role(), Role::Invite(_))
+    }
+}
+
+impl Via {
+    /// Whether UDP and the tunnel are tried.
+    fn candidates(self, address: &str) -> (bool, bool) {
+        match self {
+            Self::Udp => (true, false),
+            Self::Tcp => (false, true),
+            Self::Auto => (tunnel::proxy_for(address).is_none(), true),
+        }
+    }
+}
+
+/// Makes one attempt to reach the registry at `host:port`.
+pub(crate) async fn connect(address: &str, identity: &Identity, via: Via) -> Result<Route, StudyError> {
+    let through_tunnel = || open(format!("{SCHEME}{address}"), identity, TUNNEL_WAIT);
+    let over_udp = open(address.to_owned(), identity, UDP_WAIT);
+    match via.candidates(address) {
+        (true, false) => over_udp.await,
+        (false, _) => through_tunnel().await,
+        (true, true) => {
+            // The tunnel is used only if it was open when UDP was first tried. Otherwise a server that has just
+            // started would look like one whose UDP is blocked.
+            let (place, prober) = (address.to_owned(), identity.clone());
+            let probe = tokio::spawn(async move { tunnel::probe(&place, &prober).await });
+            match over_udp.await {
+                Err(StudyError::Unreachable(udp)) => match probe.await {
+                    Ok(Err(tcp)) => Err(StudyError::Unreachable(format!("{udp}, and {tcp}"))),
+                    _ => through_tunnel().await,
+                },
+                opened => opened,
+            }
+        }
+    }
+}
+
+async fn open(address: String, identity: &Identity, within: Duration) -> Result<Route, StudyError> {
+    let congestion_control =
+        CongestionControl::from_environment().map_err(|error| StudyError::Usage(error.to_string()))?;
+    let endpoint =
+        Endpoint::client(identity, &Limits { congestion_control, ..Limits::default() })?.for_registry();
+    let connection = endpoint.connect_to(&address, SERVER, within).await?;
+    Ok(Route { address, connection, endpoint })
+}
+
+/// Tries each stage of connecting to `host:port`, without enrolling. The last stage, `identity`, is missing if the
+/// server cannot be reached at all.
+pub async fn check_route(address: &str, identity: &Identity, via: Via) -> Vec<Stage> {
+    let (proxy, (tries_udp, tries_tunnel)) = (tunnel::proxy_for(address), via.candidates(address));
+    let (mut stages, mut reached) = (Vec::new(), None);
+    if tries_udp || proxy.is_none() {
+        let result =
+            resolve(address, UDP_WAIT).await.map(|socket| socket.to_string()).map_err(|error| match error {
+                TransportError::Resolve { reason, .. } => reason,
+                other => other.to_string(),
+            });
+        stages.push(Stage { name: "name resolution", result });
+        if stages[0].result.is_err() {
+            return stages;
+        }
+    }
+    if tries_udp {
+        reached = Some(open(address.to_owned(), identity, UDP_WAIT).await);
+        reached.take_if(|opened| matches!(opened, Err(StudyError::Unreachable(_))));
+        let silent = || format!("no response within {} s", UDP_WAIT.as_secs());
+        stages
+            .push(Stage { name: "UDP", result: reached.as_ref().map(|_| String::new()).ok_or_else(silent) });
+    }
+    if tries_tunnel {
+        let probed = tunnel::probe(address, identity).await;
+        stages.extend(tunnel_stages(proxy, probed.clone().err()));
+        if reached.is_none() && probed.is_ok() {
+            reached = Some(open(format!("{SCHEME}{address}"), identity, TUNNEL_WAIT).await);
+        }
+    }
+    let result = match reached {
+        Some(Ok(route)) => {
+            route.endpoint.shutdown(UDP_WAIT).await;
+            Ok(String::new())
+        }
+        Some(Err(error)) => Err(error.to_string()),
+        None => return stages,
+    };
+    stages.push(Stage { name: "identity", result });
+    stages
+}
+
+/// The stages of a tunnel up to the one that has failed.
+fn tunnel_stages(proxy: Option<String>, failure: Option<TunnelError>) -> Vec<Stage> {
+    let first =
+        Stage { name: if proxy.is_some() { "proxy" } else { "TCP" }, result: Ok(proxy.unwrap_or_default()) };
+    let mut stages = vec![first];
+    stages.extend(["TLS", "WebSocket"].map(|name| Stage { name, result: Ok(String::new()) }));
+    let (failed, reason) = match failure {
+        None => return stages,
+        Some(TunnelError::Connect(reason) | TunnelError::Proxy(reason)) => (0, reason),
+        Some(TunnelError::Tls(reason)) => (1, reason),
+        Some(TunnelError::WebSocket(reason)) => (2, reason),
+    };
+    stages.truncate(failed + 1);
+    stages[failed].result = Err(reason);
+    stages
+}

@@ -1,0 +1,70 @@
+//! The requests of a site: feature statistics, validation results, and rejoining its study for as long as that takes.
+
+use windlass_common::plan::Mode;
+use windlass_common::wire::{Moments, Question, Reject, check_metrics};
+use windlass_transport::{Endpoint, Limits};
+
+use super::error::ClientError;
+use super::timeouts::REJOINS_MAX;
+use super::{Client, JoinOptions, moments};
+
+/// Sends the sums that a study's plan still lacks, and waits until its server has those of all sites.
+///
+/// # Errors
+/// If the server cannot be reached, or is silent for too long.
+pub async fn report_moments(options: &JoinOptions, moments: Moments) -> Result<(), ClientError> {
+    let endpoint = Endpoint::client(&options.identity, &Limits::default())?;
+    moments::tell(&endpoint, &options.coordinator, moments, (options.connect_deadline, options.patience))
+        .await
+}
+
+impl Client {
+    /// Whether this worker is a site that only evaluates the global model. It [drops out](Self::drop_out) of each round.
+    pub fn validates_only(&self) -> bool {
+        self.session.welcome.validates_only
+    }
+
+    /// Reports the metrics of a global model on this many held-out examples: of the final model with `is_final`, and
+    /// otherwise of the one that was pulled last.
+    ///
+    /// # Errors
+    /// If there are too many metrics, a name is too long, or the run has ended.
+    pub async fn report_validation(
+        &mut self,
+        examples: u64,
+        metrics: Vec<(String, f64)>,
+        is_final: bool,
+    ) -> Result<(), ClientError> {
+        check_metrics(&metrics).map_err(|reason| ClientError::Rejected(Reject::Malformed { reason }))?;
+        let round = match self.plan().mode {
+            _ if is_final => None,
+            Mode::Fedavg(_) => Some(self.step().0),
+            _ => self.core.version().map(|version| version.0),
+        };
+        let question = Question::Validated { round, examples, metrics };
+        // In fedbuff, a restarted server may give the same number to another model.
+        self.validation = matches!(self.plan().mode, Mode::Fedavg(_)).then(|| question.clone());
+        match self.session.ask(question).await {
+            // Rejoining here could move this worker to a later round than its parameters are for.
+            Err(error) if self.may_rejoin(&error, 0) => Ok(()),
+            answer => answer.map(drop),
+        }
+    }
+
+    /// Whether a request that has failed after this many rejoins is taken up again.
+    pub(super) fn may_rejoin(&self, error: &ClientError, rejoins: u32) -> bool {
+        match error {
+            _ if self.plan().study.is_none() => error.is_passing() && rejoins < REJOINS_MAX,
+            ClientError::Transport(error) => error.is_unreachable(),
+            // A server that is ending will either offer the final model or be restarted.
+            _ => error.is_cut_off() || error.is_ending(),
+        }
+    }
+
+    /// Ignores a site's failure to send a notice, since its next request rejoins.
+    pub(super) fn unless_site_rejoins(&self, said: Result<(), ClientError>) -> Result<(), ClientError> {
+        said.or_else(|error| {
+            if self.plan().study.is_some() && self.may_rejoin(&error, 0) { Ok(()) } else { Err(error) }
+        })
+    }
+}

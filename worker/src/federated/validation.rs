@@ -1,0 +1,79 @@
+//! Evaluates the global models of a study on a site's held-out examples.
+
+use windlass_common::ids::ClientId;
+use windlass_common::plan::Plan;
+use windlass_common::wire::WorkerReport;
+
+use crate::client::{BlockingClient, ClientError, Next};
+use crate::data::{Dataset, score};
+use crate::models::Model;
+
+/// The examples that are evaluated at once.
+const CHUNK: usize = 256;
+
+/// A site's held-out examples, scaled like those that it trains on.
+#[derive(Debug)]
+pub(crate) struct Validator(Dataset);
+
+impl Validator {
+    pub(crate) fn new(plan: &Plan, mut examples: Dataset) -> Self {
+        if let Some(scale) = &plan.data.schema.scale {
+            examples.apply(scale);
+        }
+        Self(examples)
+    }
+
+    /// Evaluates a global model, and reports its metrics.
+    pub(super) fn report(
+        &self,
+        client: &mut BlockingClient,
+        model: &mut dyn Model,
+        parameters: &[f32],
+        is_final: bool,
+    ) -> Result<(), ClientError> {
+        let score = score(model, parameters, &self.0, CHUNK);
+        tracing::info!(
+            accuracy = score.accuracy(),
+            loss = score.loss(),
+            is_final,
+            "validated the global model"
+        );
+        let metrics = vec![("accuracy".into(), score.accuracy()), ("loss".into(), score.loss())];
+        client.report_validation(score.examples, metrics, is_final)
+    }
+
+    /// Waits for the final model, and evaluates it. Returns a step instead if a restarted server trains on.
+    pub(super) fn finish(
+        &self,
+        client: &mut BlockingClient,
+        model: &mut dyn Model,
+        parameters: &mut [f32],
+    ) -> Result<Next, ClientError> {
+        let next = client.result(parameters)?;
+        if next == Next::Finished {
+            // A pull may be compressed.
+            let mut exact = client.values();
+            client.fetch(Some(&mut exact), false)?;
+            self.report(client, model, &exact, true)?;
+        }
+        Ok(next)
+    }
+
+    /// Evaluates the model of every round, without training.
+    pub(crate) fn validate_only(
+        &self,
+        client: &mut BlockingClient,
+        model: &mut dyn Model,
+    ) -> Result<WorkerReport, ClientError> {
+        let mut parameters = client.values();
+        let mut next = client.pull(&mut parameters)?;
+        loop {
+            if next == Next::Finished && self.finish(client, model, &mut parameters)? == Next::Finished {
+                return Ok(WorkerReport { finished: true, ..WorkerReport::default() });
+            }
+            self.report(client, model, &parameters, false)?;
+            client.drop_out(ClientId(client.worker().0))?;
+            next = client.pull(&mut parameters)?;
+        }
+    }
+}
