@@ -6,7 +6,7 @@ import struct
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,7 +19,7 @@ LINK_LOG = Path("/run/link.log")
 
 @dataclass(frozen=True)
 class Network:
-    """Nodes with Ethernet packets of 1,500 bytes. Only two nodes can have a delay and loss."""
+    """Nodes with Ethernet packets of 1,500 bytes. `connected` can give only two nodes a delay and loss."""
 
     nodes: int
     mbit: float | None = None
@@ -48,6 +48,21 @@ def on_node(node: int) -> list[str]:
     return ["ip", "netns", "exec", f"n{node}"]
 
 
+def at_home(node: int, homes: Path) -> list[str]:
+    """As `on_node`, in the directory `homes/NODE`. The other nodes' directories are invisible there."""
+    (homes / str(node)).mkdir(exist_ok=True)
+    Path("/run/home").mkdir(exist_ok=True)
+    enter = f'mount --bind "$0/{node}" /run/home && mount -t tmpfs none "$0" && cd /run/home && exec "$@"'
+    return [*on_node(node), "sh", "-c", enter, str(homes)]
+
+
+def set_offline(node: int, is_offline: bool) -> None:
+    """Silently drops all packets between node 0 and this node of a `star`, or stops doing so."""
+    for end, device in (0, f"hub{node}"), (node, "eth0"):
+        change = "add dev {} root pfifo limit 0" if is_offline else "delete dev {} root"
+        _run(f"tc -n n{end} qdisc {change.format(device)}")
+
+
 def dropped_fraction() -> float:
     """The fraction of all bytes that the link with a delay has dropped so far."""
     offered, dropped = map(int, LINK_LOG.read_text().splitlines()[-1].split())
@@ -58,7 +73,7 @@ def dropped_fraction() -> float:
 def connected(network: Network, tcp: str) -> Iterator[None]:
     """Creates the nodes, whose TCP connections use the congestion control `tcp`."""
     nodes = range(network.nodes)
-    with _long_link(network) if network.round_trip_ms else _switch(network):
+    with _long_link(network, "e0", "e1") if network.round_trip_ms else _switch(network):
         for node in nodes:
             ip = f"ip -n n{node}"
             _run(
@@ -77,6 +92,25 @@ def connected(network: Network, tcp: str) -> Iterator[None]:
 
 
 @contextmanager
+def star(network: Network, tcp: str) -> Iterator[None]:
+    """As `connected`, but gives each node a long link of its own to node 0."""
+    with ExitStack() as links:
+        for node in range(network.nodes):
+            _run(f"ip netns add n{node}", f"ip -n n{node} link set lo up")
+        for node in range(1, network.nodes):
+            links.enter_context(_long_link(network, f"hub{node}", "eth0"))
+            for end, peer, device in (0, node, f"hub{node}"), (node, 0, "eth0"):
+                _run(
+                    f"ip link set {device} netns n{end}",
+                    f"ip -n n{end} link set {device} up txqueuelen 10000",
+                    f"ip -n n{end} address add {address(end)} peer {address(peer)} dev {device}",
+                    f"ip -n n{end} route replace {address(peer)} dev {device} congctl {tcp}",
+                )
+        yield
+    _run(*(f"ip netns delete n{node}" for node in range(network.nodes)))
+
+
+@contextmanager
 def _switch(network: Network) -> Iterator[None]:
     nodes = range(network.nodes)
     _run("ip link add switch up type bridge")
@@ -86,15 +120,15 @@ def _switch(network: Network) -> Iterator[None]:
 
 
 @contextmanager
-def _long_link(network: Network) -> Iterator[None]:
+def _long_link(network: Network, *names: str) -> Iterator[None]:
     settings = map(str, (network.mbit, network.round_trip_ms, network.loss_percent))
     with (
         open("/dev/net/tun", "r+b", 0) as e0,
         open("/dev/net/tun", "r+b", 0) as e1,
         LINK_LOG.open("w") as log,
     ):
-        for device, name in (e0, b"e0"), (e1, b"e1"):
-            fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", name, IFF_TUN | IFF_NO_PI))
+        for device, name in zip((e0, e1), names, strict=True):
+            fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", name.encode(), IFF_TUN | IFF_NO_PI))
         # The link must keep its timing while the nodes use every core.
         link = subprocess.Popen(
             ["nice", "-n", "-10", str(LINK_PROGRAM), *settings], stdin=e0, stdout=e1, stderr=log
