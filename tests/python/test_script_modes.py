@@ -87,6 +87,11 @@ model = nn.ModuleDict({{"online": network(), "target": network(seed=1).requires_
 optimizer = sgd(model.online)
 rows = range(windlass.rank(), 120, 2)
 loader = torch.utils.data.DataLoader(torch.utils.data.Subset(dataset(120), rows), 10)
+if windlass.rank() == 1:  # Rank 0 reaches its first refresh before this worker has pulled.
+    import time
+    from windlass._strategies.pushing import Pushing
+    start = Pushing.start
+    Pushing.start = lambda self: (time.sleep(2), start(self))
 loader = windlass.torch.join(model, optimizer, loader, partition=False, share="updates")
 for epoch in range(3):
     for batch, (x, y) in enumerate(loader):

@@ -1,5 +1,6 @@
 """Exchanges small values through the coordinator, among workers that may restart independently."""
 
+import math
 import struct
 import time
 from collections import Counter
@@ -63,9 +64,10 @@ class Board:
         posted = self._client.post(key, b"")
         return next((rank for rank, found in enumerate(posted) if found is not None), None)
 
-    def wait_for_all(self, key: str) -> None:
-        """Waits until every worker has announced a value, or is gone."""
-        while b"" in self._client.post(key, b"waiting"):
+    def wait_for_all(self, key: str, seconds: float = math.inf) -> None:
+        """Waits until every worker has announced a value or is gone, for at most this long."""
+        deadline = time.monotonic() + seconds
+        while b"" in self._client.post(key, b"waiting") and time.monotonic() < deadline:
             time.sleep(_POLL_SECONDS)
 
     def wait_while(self, key: str, value: bytes) -> None:

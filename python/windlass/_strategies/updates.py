@@ -20,6 +20,8 @@ from .pushing import Pushing
 # When a background push completes, the worker continues from a weighted mean of its local parameters and the
 # servers' reply. This is the weight of the local parameters.
 _LOCAL_WEIGHT = np.float32(0.5)
+# A recovery loses what the workers have announced, so a wait for their first pulls must end.
+_START_SECONDS = 30
 _UNFREEZE_HINT = "unfreeze it before join(), or use `--mode sync`"
 
 
@@ -41,6 +43,14 @@ class Updates(Pushing):
         self._background_push: threading.Thread | None = None
         # The digests of unchanged buffers and frozen parameters, or None before the first pull.
         self._constants: dict[str, str] | None = None
+        # In lockstep, the step of this process's first pull.
+        self._first_step: int | None = None
+
+    def start(self) -> None:
+        super().start()
+        if self.launcher.is_lockstep:
+            self._first_step = self.step
+            self._board.announce(f"pulled for training {self.progress.training}", b"yes")
 
     def load_pulled(self) -> None:
         if self._constants is None:
@@ -87,6 +97,9 @@ class Updates(Pushing):
         local = self._rebase(loaded)
         if self.launcher.rank == 0:
             self.check_finite()
+            if self.step == self._first_step:
+                # A worker that is slow to start would otherwise begin this step with the loaded weights.
+                self._board.wait_for_all(f"pulled for training {self.progress.training}", _START_SECONDS)
             current = self.variables.empty()
             self.client.fetch(current)
             for name in loaded:
