@@ -202,13 +202,29 @@ def test_a_percentage_cannot_reach_the_target(study):
 
 def test_fedbuff_rejects_bad_updates_and_delivers_its_model(study):
     server = study.start([0, 1, 2], "--mode fedbuff --buffer 2 --rounds 30")
-    finish(
-        *(study.site(site, "--sleep 0.02" + " --scale 1e9 --scaled 4" * (site == 1)) for site in range(3)),
-        server,
-    )
+    sites = [study.site(site, "--sleep 0.02" + " --scale 1e9" * (site == 1)) for site in range(3)]
+    finish(*sites, server)
+    assert {event["worker"] for event in study.events("rejection")} == {1}
+    assert not any("--round-deadline" in site.output for site in sites)
     study.assert_shared_by("s0", "s1", "s2")
     assert study.workspace.summary("study")["steps"] == 30
     assert site_script.accuracy(study.model(), range(3)) > 0.9
+
+
+def test_fedbuff_continues_while_any_site_has_epochs_left(study):
+    server = study.start([0, 1], "--mode fedbuff --rounds 8")
+    sites = [study.site(0, "--epochs 2"), study.site(1, "--epochs 4 --hold 0 --hold 1")]
+    server.until(lambda: "s0: finished training" in server.output)
+    study.release(0)
+    study.release(1)
+    finish(*sites, server)
+    assert study.workspace.summary("study")["steps"] == 3
+
+
+def test_a_site_with_an_unknown_column_is_told_the_columns(study):
+    start_built_in(study, "")
+    (study.workspace.path / "other.csv").write_text("a,b,c,d,e,label\n" + "1,2,3,4,5,class0\n" * 9)
+    assert "columns are a, b, c, d and label" in study.join("s0", "--data", "other.csv").finish(3).stderr
 
 
 def test_validate_also_works_in_a_local_rehearsal(workspace):

@@ -338,6 +338,14 @@ fn of_client() -> Vec<Case> {
                 }
             }
         }),
+        case(&["Client::drop_non_finite"], "a coordinator that reads nothing", COORDINATOR_DEAF, async {
+            let mut client = joined(&play(Lives, Shard::Mute)).await;
+            loop {
+                if let Err(error) = client.drop_non_finite(ClientId(0)).await {
+                    return error.to_string();
+                }
+            }
+        }),
         case(&["Client::log"], "a coordinator that reads nothing", COORDINATOR_DEAF, async {
             let mut client = joined(&play(Lives, Shard::Mute)).await;
             loop {
@@ -440,6 +448,30 @@ fn of_blocking_client() -> Vec<Case> {
             })
             .await
         }),
+        case(
+            &["BlockingClient::drop_non_finite"],
+            "a coordinator that reads nothing",
+            COORDINATOR_DEAF,
+            async {
+                blocking(play(Lives, Shard::Mute), |mut client| {
+                    loop {
+                        client.drop_non_finite(ClientId(0))?;
+                    }
+                })
+                .await
+            },
+        ),
+        case(
+            &["BlockingClient::report_validation"],
+            "a coordinator that is mute",
+            COORDINATOR_SILENT,
+            async {
+                blocking(play(Welcome, Shard::Mute), |mut client| {
+                    client.report_validation(1, Vec::new(), false)
+                })
+                .await
+            },
+        ),
         case(&["BlockingClient::log"], "a coordinator that reads nothing", COORDINATOR_DEAF, async {
             blocking(play(Lives, Shard::Mute), |mut client| {
                 loop {
@@ -649,6 +681,7 @@ fn each_public_call_that_waits_has_a_case() {
         "batch",
         "local_steps",
         "timeline",
+        "validates_only",
     ];
     let sources = [
         waiting("", include_str!("../src/client/mod.rs"), "pub async fn ", &[]),

@@ -371,6 +371,8 @@ fn every_fixed_flag_may_be_repeated_but_not_changed() {
         (fedavg, "round-deadline", "1s", "2s"),
         (fedavg, "sampler", "round-robin", "list:0,1"),
         (fedavg, "client-weighting", "uniform", "examples"),
+        (fedavg, "aggregate", "median", "mean"),
+        (fedavg, "weight-max", "5", "6"),
         (fedavg, "hosting", "fixed", "balanced"),
         (cohort, "local-epochs", "2", "3"),
         (cohort, "local-steps", "2", "3"),

@@ -56,7 +56,9 @@ impl PrivateKey {
     /// # Errors
     /// If the certificate is not for this key, or is not valid now.
     pub fn identity(&self, certificates: &str) -> Result<Identity, IdentityError> {
-        Identity::from_pem(&[certificates, &self.to_pem()].concat())
+        // Identity files have always had the key between the two certificates.
+        let (own, authority) = certificates.split_at(certificates.rfind("-----BEGIN").unwrap_or(0));
+        Identity::from_pem(&[own, &self.to_pem(), authority].concat())
     }
 }
 

@@ -75,13 +75,12 @@ fn accepting(
 
 /// The connecting side.
 pub(crate) fn client(identity: &Identity, service: Service) -> Result<QuicClientConfig, TransportError> {
-    let mut config = connecting(identity, provider())?;
-    config.alpn_protocols = vec![service.alpn()];
-    QuicClientConfig::try_from(config).map_err(TransportError::tls)
+    QuicClientConfig::try_from(connecting(identity, service, provider())?).map_err(TransportError::tls)
 }
 
 fn connecting(
     identity: &Identity,
+    service: Service,
     provider: Arc<CryptoProvider>,
 ) -> Result<rustls::ClientConfig, TransportError> {
     let verifier = WebPkiServerVerifier::builder_with_provider(roots(identity)?, provider.clone())
@@ -93,6 +92,7 @@ fn connecting(
         .map_err(TransportError::tls)?
         .with_webpki_verifier(verifier)
         .with_client_cert_resolver(Arc::new(CurrentCertificate { identity: identity.clone(), key }));
+    config.alpn_protocols = vec![service.alpn()];
     config.resumption = Resumption::disabled();
     Ok(config)
 }
@@ -130,7 +130,7 @@ mod tests {
         let authority = RunAuthority::new("agreed").unwrap();
         let identity = |role| authority.issue(role).unwrap();
         let server = accepting(&identity(Role::Server(ServerId(0))), server).unwrap();
-        let worker = connecting(&identity(Role::Worker(WorkerId(0))), worker).unwrap();
+        let worker = connecting(&identity(Role::Worker(WorkerId(0))), Service::Training, worker).unwrap();
         let name = Role::Server(ServerId(0)).dns_name().try_into().unwrap();
         let mut server: Connection =
             ServerConnection::new(Arc::new(server), Version::V1, vec![]).unwrap().into();

@@ -17,7 +17,7 @@ use windlass_ps_core::store::SliceValues;
 pub struct StudyLink {
     /// The sites that have enrolled.
     pub sites: watch::Receiver<Vec<Site>>,
-    /// The number of sites that took part in [`pool_sites`], if that has just happened.
+    /// The number of sites that took part in [`pool_sites`](crate::study::pool_sites), if that has just happened.
     pub pooled: Option<usize>,
     /// For a combiner, the models from the server above.
     pub models: mpsc::Receiver<GlobalModel>,

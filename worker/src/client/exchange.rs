@@ -11,6 +11,7 @@ use futures_util::future::{BoxFuture, try_join, try_join_all};
 use parking_lot::Mutex;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use windlass_common::plan::Every;
+use windlass_common::plan::Mode;
 use windlass_common::wire::{Body, Outcome, Question, WorkerReport};
 use windlass_transport::ConnectionLost;
 use windlass_worker_core::{Effect, Encoder, Event, Feedback, Pull, Push, Reply, ResidualVersion};
@@ -126,6 +127,8 @@ impl Client {
         let landings = sink.landings(&self.cuts, &self.pool, self.links.len());
         let (envelope, watch) = (self.session.envelope, &self.watch);
         let is_site = self.session.plan.study.is_some();
+        let has_deadline = is_site
+            && matches!(&self.session.plan.mode, Mode::Fedavg(fedavg) if fedavg.deadline_ms.is_some());
         let core = Mutex::new((&mut self.core, &mut *effects, &mut self.times.hold));
         let mut slices: Vec<Option<UnboundedReceiver<_>>> = self.links.iter().map(|_| None).collect();
         let (outgoing, making) = match &mut *going {
@@ -202,7 +205,7 @@ impl Client {
                                 encoder.lock().settle(Feedback::Forget);
                                 watch.was_rejected.store(true, Ordering::Relaxed);
                             }
-                            if is_site
+                            if has_deadline
                                 && matches!(reply, Reply::Settled { outcome: Outcome::Late { .. }, .. })
                             {
                                 watch.was_late.store(true, Ordering::Relaxed);

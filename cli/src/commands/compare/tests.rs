@@ -125,7 +125,7 @@ fn everything(setup: &Setup) -> String {
 }
 
 /// Training flags with a value, and the flags that they need.
-const TRAINING_FLAGS: [(&str, &str, &str); 59] = [
+const TRAINING_FLAGS: [(&str, &str, &str); 61] = [
     ("model", "mlp:3-8-4", ""),
     ("data", "second", ""),
     ("label-column", "other", ""),
@@ -173,6 +173,8 @@ const TRAINING_FLAGS: [(&str, &str, &str); 59] = [
     ("round-deadline", "9s", ""),
     ("sampler", "round-robin", ""),
     ("client-weighting", "uniform", ""),
+    ("aggregate", "median", ""),
+    ("weight-max", "5", ""),
     ("hosting", "fixed", ""),
     ("local-epochs", "2", ""),
     ("local-steps", "3", ""),

@@ -86,7 +86,7 @@ impl Results {
         match target.is_some() && self.by_round.values().any(|result| result.metrics.accuracy >= target) {
             true => remark(&format!("{ended}, because the sites reported the target accuracy")),
             false => remark(&format!(
-                "warning: {ended}\nhint: a study ends when too few scripts have epochs left for a quorum; to \
+                "warning: {ended}\nhint: a study ends when too few scripts have epochs left; to \
                  continue, give the scripts more epochs, and resume with a larger `--rounds`"
             )),
         }

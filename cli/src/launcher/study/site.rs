@@ -150,6 +150,12 @@ fn check_data(plan: &Plan, path: &Path, validates_only: bool) -> Outcome<()> {
             Failure::new(Exit::Input, message.rsplit_once("; hint: ").map_or(&*message, |(problem, _)| problem))
                 .with_hint("a study needs an unambiguous number in every feature cell; correct the file, and repeat the command")
         }
+        DataError::UnknownColumn { .. } | DataError::MissingColumn { .. } => Failure::of(Exit::Input, error)
+            .with_hint(format!(
+                "the study's columns are {} and {}",
+                plan.data.schema.features.join(", "),
+                plan.data.label_column
+            )),
         _ => Failure::of(Exit::Input, error),
     })
 }

@@ -239,6 +239,7 @@ fn each_wait_is_known() {
         include_str!("../../src/address.rs"),
         include_str!("../../src/connection.rs"),
         include_str!("../../src/endpoint.rs"),
+        include_str!("../../src/endpoint/connect.rs"),
         include_str!("../../src/frame/receiver.rs"),
         include_str!("../../src/frame/sender.rs"),
         include_str!("../../src/incoming.rs"),
@@ -248,7 +249,8 @@ fn each_wait_is_known() {
         Some(rest.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect::<String>())
     };
     let found: BTreeSet<String> = sources.iter().flat_map(|s| s.lines()).filter_map(of_line).collect();
-    let by_deadline = ["connect", "connect_to", "shutdown", "finish", "defer", "resolve", "received"];
+    let by_deadline =
+        ["connect", "connect_to", "shutdown", "finish", "finish_if", "defer", "resolve", "received"];
     let by_patience =
         ["send", "send_changes", "begin", "chunk", "header", "payload", "changes", "skip_payload"];
     let by_connection = ["accept", "accept_stream", "open_stream", "closed"];

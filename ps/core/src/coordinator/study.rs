@@ -158,11 +158,13 @@ impl Coordinator {
         is_concluded || self.has_all_steps() || self.is_study_exhausted()
     }
 
-    /// Whether so many scripts have run out of epochs that no further round can have a quorum.
+    /// Whether so many scripts have run out of epochs that no further round can have a quorum. In fedbuff, one site is
+    /// enough to fill a buffer.
     pub(super) fn is_study_exhausted(&self) -> bool {
+        let needed = if self.rounds.is_some() { self.quorum() } else { 1 };
         let finished =
             self.workers.iter().filter(|(id, w)| w.has_finished() && self.study.trains(**id)).count();
-        let is_short = finished > 0 && self.study_members().saturating_sub(finished) < self.quorum();
+        let is_short = finished > 0 && self.study_members().saturating_sub(finished) < needed;
         is_short && self.are_finishes_flushed()
     }
 

@@ -9,7 +9,8 @@ use crate::sim::study::site::Site;
 impl Oracle<'_> {
     /// Whether this many sites without epochs leave too few for a quorum.
     fn is_exhausted_by(&self, finished: usize) -> bool {
-        finished > 0 && self.members() - finished < self.quorum()
+        let is_buffered = matches!(self.config.plan.mode, windlass_common::plan::Mode::Fedbuff { .. });
+        finished > 0 && self.members() - finished < if is_buffered { 1 } else { self.quorum() }
     }
 
     pub(super) fn note_exhaustion(&mut self) {
