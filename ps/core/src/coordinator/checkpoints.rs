@@ -25,7 +25,7 @@ pub const AGAIN_AFTER_S: u64 = 10;
 pub const INTERVAL_PER_COST: u64 = 30;
 
 /// What the coordinator remembers of a run in a checkpoint.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct RunState {
     /// The membership version.
     #[serde(rename = "term")]
@@ -41,6 +41,9 @@ pub struct RunState {
     /// The number of rounds that a study was planned with. It continues despite `concluded` if it is given more.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub study_rounds: Option<u64>,
+    /// The norms of the latest accepted updates, if the run rejects outsized ones.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub recent_norms: Vec<f64>,
     /// Examples applied, as far as the coordinator had heard.
     pub examples: Examples,
     /// Optimizer steps made, as far as the coordinator had heard.
@@ -48,7 +51,7 @@ pub struct RunState {
 }
 
 /// A checkpoint that is complete but for its manifest.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Complete {
     /// Its number.
     pub number: u64,
@@ -209,6 +212,7 @@ impl Coordinator {
             concluded: self.study.is_concluded
                 || self.rounds.as_ref().is_some_and(|rounds| rounds.is_concluded()),
             study_rounds: self.plan.study_rounds(),
+            recent_norms: self.plan.aggregation.norm_max.map_or_else(Vec::new, |_| self.guard.recent_norms()),
             examples: self.progress.examples(),
             steps: self.progress.steps(),
         }

@@ -32,6 +32,22 @@ pub(super) struct Guard {
 }
 
 impl Guard {
+    pub(super) fn new(recent_norms: &[f64]) -> Self {
+        Self { recent: recent_norms.iter().copied().collect(), ..Self::default() }
+    }
+
+    pub(super) fn recent_norms(&self) -> Vec<f64> {
+        self.recent.iter().copied().collect()
+    }
+
+    /// Remembers the norms of a step's updates. This must precede the step's checkpoint.
+    pub(super) fn accept(&mut self, cohort: &[Entry]) {
+        for entry in cohort {
+            self.recent.push_back(self.norm(entry));
+        }
+        self.recent.drain(..self.recent.len().saturating_sub(RECENT_MAX));
+    }
+
     pub(super) fn arrived(&mut self, shard: ShardId, entry: Entry, squares: f64) {
         self.squares.entry(entry).or_default().insert(shard, squares);
     }
@@ -128,10 +144,6 @@ impl Coordinator {
     /// Notes that a step has closed with this cohort, and fails a run that has diverged.
     pub(super) fn guard_closed(&mut self, cohort: &[Entry], out: &mut Vec<Effect>) {
         let (guard, keeps_rest) = (&mut self.guard, self.rounds.is_none());
-        for entry in cohort {
-            guard.recent.push_back(guard.norm(entry));
-        }
-        guard.recent.drain(..guard.recent.len().saturating_sub(RECENT_MAX));
         guard.retain(|entry| keeps_rest && cohort.binary_search(entry).is_err());
         let is_spoiled = std::mem::take(&mut guard.has_rejected) && cohort.is_empty();
         guard.spoiled_rounds = if is_spoiled { guard.spoiled_rounds + 1 } else { 0 };

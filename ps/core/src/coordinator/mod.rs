@@ -160,7 +160,7 @@ struct Server {
 }
 
 /// The state that a run goes on from.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Restore {
     /// The replica placement of the earlier lineage, if the run goes on from the copies on servers.
     pub placed: Option<Placed>,
@@ -284,7 +284,7 @@ impl Coordinator {
             closing: Closing::new(&plan, state.open),
             rounds,
             federation: Federation::default(),
-            guard: Guard::default(),
+            guard: Guard::new(&state.recent_norms),
             validations: Validations::new(),
             study: Study::new(plan.study.is_some() && state.concluded),
             upstream: Upstream::default(),
@@ -506,6 +506,7 @@ impl Coordinator {
         let (step, ready) = (self.closing.open(), self.ready());
         let has_reached_target = self.summarize_validations(out);
         self.closing.close(&cohort, &ready);
+        self.guard.accept(&cohort);
         if let Some(rounds) = &mut self.rounds {
             rounds.close();
             if has_reached_target {

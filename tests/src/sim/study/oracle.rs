@@ -37,14 +37,14 @@ pub(super) struct Oracle<'a> {
     may_end_early: bool,
     /// Whether sites may have been given the final model.
     has_concluded: bool,
+    /// The step of each update in the current model, and whether that update was outsized.
+    accepted: Vec<(Step, bool)>,
     recent: SinceRestart,
 }
 
 /// What has happened since the server was last started.
 #[derive(Default)]
 struct SinceRestart {
-    accepted: usize,
-    has_accepted_outsized: bool,
     rejected: BTreeSet<Entry>,
     rejections: BTreeMap<WorkerId, u32>,
     /// Whether the open round has lost an update to a rejection.
@@ -72,6 +72,7 @@ impl<'a> Oracle<'a> {
             means: BTreeMap::new(),
             may_end_early: false,
             has_concluded: false,
+            accepted: Vec::new(),
             recent: SinceRestart::default(),
         }
     }
@@ -155,6 +156,7 @@ impl<'a> Oracle<'a> {
         if self.has_rounds() && !self.config.plan.is_combiner() {
             assert!(open.0 + 1 >= self.open.0, "a restart goes back from round {} to {open}", self.open);
         }
+        self.accepted.retain(|(step, _)| *step < open);
         (self.open, self.recent) = (open, SinceRestart::default());
     }
 

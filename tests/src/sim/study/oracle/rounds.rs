@@ -78,14 +78,13 @@ impl Oracle<'_> {
             let is_usual = match has_own_median {
                 true => 2 * outsized > cohort.len(),
                 false => {
-                    self.recent.has_accepted_outsized
-                        || (self.recent.accepted < 3 && 2 * outsized > cohort.len())
+                    self.accepted.iter().any(|(_, is_outsized)| *is_outsized)
+                        || (self.accepted.len() < 3 && 2 * outsized > cohort.len())
                 }
             };
             assert!(is_usual, "an outsized update counts in step {}", self.open);
         }
-        self.recent.accepted += cohort.len();
-        self.recent.has_accepted_outsized |= outsized > 0;
+        self.accepted.extend((0..cohort.len()).map(|index| (self.open, index < outsized)));
     }
 
     fn apply(&mut self, cohort: &[Entry]) {
