@@ -124,6 +124,8 @@ def _deliver_epoch(strategy: Strategy, cursor: Cursor, epoch: Epoch) -> Iterator
             continue
         is_first = False
         yield batch
+    if cursor.is_resumed and is_first and not strategy.averages:
+        progress.follows_empty_epoch = True
     if not strategy.is_over and not strategy.is_finished:
         strategy.end_epoch()
 

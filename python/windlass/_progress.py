@@ -91,6 +91,8 @@ class Progress:
         self.target: Target | None = None
         # The batches that this worker must still skip, if nothing else is known about its position.
         self.batches_to_skip = 0
+        # Whether the script has resumed after the last batch of an epoch, and has not trained since.
+        self.follows_empty_epoch = False
         self._epochs = 0
         self._loops: list[Loop] = []
         self._cursors: dict[int, Cursor] = {}
@@ -246,6 +248,7 @@ class Progress:
     def mark_trained(self) -> None:
         """Records that the script has computed a gradient, or taken a step, on its current batches."""
         self.give_up("the script trained before it reached the saved position")
+        self.follows_empty_epoch = False
         for cursor in self._cursors.values():
             cursor.has_trained = True
 

@@ -215,6 +215,11 @@ def _start_over_if_skipping(error: str) -> None:
     """Skipped epochs are empty, which scripts do not expect: a mean loss, for example, divides by zero."""
     if _connection is not None and _connection.is_skipping:
         _connection.start_over(f"the script failed while it skipped completed work ({error})")
+    if (strategy := current()) is not None and strategy.progress.follows_empty_epoch:
+        strategy.connection.start_over(
+            f"the script failed after it resumed at the end of an epoch ({error})",
+            hint="make the code after the batches work for an epoch without any",
+        )
 
 
 def _leave(process: int) -> None:

@@ -126,7 +126,7 @@ def test_a_bad_update_counts_as_a_dropout(study, scale, shards):
     finish(*sites, server)
     study.assert_matches([[0, 1, 2], [0, 2], [0, 1, 2]], range(3))
     assert "round 2/3: rejected the update of s1" in server.output
-    assert ("NaN" if scale == "nan" else "far larger") in sites[1].output
+    assert ("this site contains NaN" if scale == "nan" else "far larger") in sites[1].output
 
 
 def test_three_rounds_without_a_quorum_of_valid_updates_end_the_study(study):

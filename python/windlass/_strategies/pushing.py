@@ -253,7 +253,7 @@ class Pushing(Strategy):
         if not all(is_finite(piece) for piece in pieces):
             if not self.client.is_federation():
                 self.connection.diverge(f"the update of worker {self.launcher.rank} is not finite")
-            discard_update(self.client, self.client.worker())
+            discard_update(self.client, self.client.worker(), self.launcher.is_site)
             return self._record_step(self.client.pull(self.values))
         examples, loss = (
             min(max(examples, 1), _EXAMPLES_PER_PUSH_MAX),

@@ -3,6 +3,7 @@
 import contextlib
 import time
 from collections.abc import Iterator
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -10,6 +11,7 @@ from numpy.typing import NDArray
 from .. import _model_file
 from .._errors import refused, warn
 from .._federation import exit_after_study
+from .._progress import Loop, Place, Position
 from .._windlass import StudyComplete, WindlassError
 from .updates import Updates
 
@@ -53,6 +55,36 @@ class Site(Updates):
                 "the study has ended, so the script's remaining steps have no effect",
                 hint="this is expected if the site joined late, or has more epochs than there are rounds",
             )
+
+    def end_epoch(self) -> None:
+        super().end_epoch()
+        if self.progress.loop is None:
+            self._save_round(self._pushed_position)
+
+    def end_iteration(self, loop: Loop) -> None:
+        super().end_iteration(loop)
+        if not loop.counts_steps:
+            position = self.progress.position(Place.LOOP)
+            self._save_round(position._replace(earlier_epochs=position.epochs))
+
+    def _save_round(self, position: Position) -> None:
+        """Saves the state that an extended study continues from. No safe point follows the last epoch."""
+        is_unsaved = self._snapshot_position.steps < self._pushed_position.steps == self.progress.steps
+        if self._has_epoch_rounds and is_unsaved:
+            self._save_snapshot(position)
+
+    def safe_point(self, place: Place) -> None:
+        if self.progress.position(place) != self._snapshot_position:
+            super().safe_point(place)
+
+    def _match_snapshot(self, position: Position, snapshot: dict[str, Any]) -> tuple[Position, bool]:
+        if self._has_epoch_rounds and snapshot:
+            saved = Position(*snapshot["position"])
+            if saved.steps < position.steps:
+                # The update has counted, but the state after its epoch is lost. A site's epochs need not
+                # match the rounds, so it repeats that one.
+                return saved, False
+        return super()._match_snapshot(position, snapshot)
 
     def _adopt_loaded_weights(self) -> None:
         # Otherwise they are part of this site's next update.

@@ -269,6 +269,8 @@ class _Fit:
             stops = bool(_metrics.mean(strategy, stops, 1, "stopping") > 0)
         self._model.stop_training = loop.is_broken = stops or strategy.is_over
         loop.iteration += 1
+        if strategy.launcher.is_site and not stops:
+            strategy.end_iteration(loop)
 
     def _digest(self) -> str:
         return _tree.digest(self._replica.read_all().values())

@@ -1,0 +1,110 @@
+"""Sites and servers that stop and continue, against a study that runs without interruption."""
+
+import re
+import sys
+
+import pytest
+from studies import Study, assert_identical, finish
+from workspace import requires
+
+TORCH = """
+import os, sys, torch, windlass.torch
+torch.manual_seed(0)
+model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Dropout(0.2), torch.nn.Linear(8, 1))
+optimizer = torch.optim.Adam(model.parameters(), 0.05)
+scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
+dataset = torch.utils.data.TensorDataset(torch.randn(40, 4), torch.randn(40, 1))
+loader = windlass.torch.join(model, optimizer, torch.utils.data.DataLoader(dataset, 10, shuffle=True))
+for epoch in windlass.epochs(int(sys.argv[1])):
+    losses = []
+    for x, y in loader:
+        optimizer.zero_grad()
+        loss = (model(x) - y).square().mean()
+        loss.backward()
+        optimizer.step()
+        losses.append(loss.item())
+    assert os.environ.get("FAIL_AFTER") != str(epoch)
+    scheduler.step()
+    print(f"epoch {epoch}:", scheduler.get_last_lr(), sum(losses) / len(losses))
+windlass.torch.finish(model)
+"""
+PLAIN_LOOP = TORCH.replace("windlass.epochs", "range").replace(" / len(losses)", "")
+KERAS = """
+import sys, keras, numpy as np, windlass.keras
+keras.utils.set_random_seed(0)
+model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
+model.compile(keras.optimizers.Adam(0.05), "mse")
+callbacks = [
+    windlass.keras.Share(),
+    keras.callbacks.LearningRateScheduler(lambda epoch, lr: lr / 2),
+    keras.callbacks.LambdaCallback(on_epoch_end=lambda epoch, logs: print(f"epoch {epoch}:")),
+]
+x, y = np.random.rand(40, 4), np.random.rand(40)
+model.fit(x, y, batch_size=10, epochs=int(sys.argv[1]), callbacks=callbacks, verbose=0)
+"""
+SITE = ["--", sys.executable, "train.py"]
+
+
+def serve_script(study, script, rounds):
+    (study.workspace.path / "train.py").write_text(script)
+    study.serve(f"{study.describe(*SITE[1:], 1)} --sites 1 --rounds {rounds}")
+    study.invite("s0")
+
+
+def uninterrupted_model(workspace):
+    whole = Study(workspace, "whole")
+    whole.serve("--init-from first.safetensors --sites 1 --rounds 4")
+    whole.invite("steady")
+    finish(whole.join("steady", *SITE, 4), whole.server)
+    return workspace.model("whole")
+
+
+@pytest.mark.parametrize(
+    ("script", "rounds", "epochs"),
+    [
+        pytest.param(TORCH, 2, 4, id="torch-out-of-rounds", marks=requires("torch")),
+        pytest.param(TORCH, 3, 2, id="torch-out-of-epochs", marks=requires("torch")),
+        pytest.param(PLAIN_LOOP, 2, 4, id="plain-loop", marks=requires("torch")),
+        pytest.param(KERAS, 2, 4, id="keras", marks=requires("keras", "jax")),
+    ],
+)
+def test_an_extended_study_matches_an_uninterrupted_one(study, script, rounds, epochs):
+    serve_script(study, script, rounds)
+    expected = uninterrupted_model(study.workspace)
+    finish(study.join("s0", *SITE, epochs), study.server)
+    study.serve("--rounds 4", is_new=False)
+    site = study.join("s0", *SITE, 4)
+    finish(site, study.server)
+
+    assert_identical(map(study.workspace.model("study").get, expected), expected.values())
+    assert script == PLAIN_LOOP or re.findall(r"epoch (\d):", site.output) == ["2", "3"]
+
+
+@requires("torch")
+def test_a_site_that_fails_after_its_update_repeats_that_epoch(study):
+    serve_script(study, TORCH, 4)
+    study.join("s0", *SITE, 4, env={"FAIL_AFTER": "1"}).finish(5)
+    site = study.join("s0", *SITE, 4)
+    finish(site, study.server)
+    assert re.findall(r"epoch (\d): \[(\S+)\]", site.output) == [("1", "0.0125"), ("2", "0.00625")]
+    assert study.cohorts() == [[0]] * 4
+
+
+@requires("torch")
+def test_a_worker_that_cannot_resume_at_the_end_of_an_epoch_starts_over(workspace):
+    script = TORCH.replace("int(sys.argv[1])", "3").replace(
+        'assert os.environ.get("FAIL_AFTER") != str(epoch)',
+        'if epoch == 1 and not os.path.exists("killed"): os.mkdir("killed"); os.kill(os.getpid(), 9)',
+    )
+    output = workspace.train(script, "--mode fedavg --workers 1").stderr
+    assert "resumed at the end of an epoch (ZeroDivisionError" in output
+
+
+def test_a_restarted_server_still_knows_the_usual_norm(study):
+    study.start([0], "--rounds 3")
+    site = study.site(0, "--hold 1 --scale 1e9 --scaled 1")
+    study.wait_until_held(1, 0)
+    server = study.restart()
+    study.release(1)
+    finish(site, server)
+    study.assert_matches([[0], [], [0]], [0])
