@@ -53,6 +53,8 @@ struct Link {
     used: Option<Version>,
     /// The version that the gradient in flight was computed on.
     base: Version,
+    /// The version of the last pull, even if it is of an earlier lineage.
+    pulled: Version,
     /// The step that the last values are for.
     step: Step,
     awaits_push: bool,
@@ -110,6 +112,8 @@ pub struct Worker {
     /// Whether the values that were pulled last are of a history that is no more, and so is what is computed
     /// on them.
     is_void: bool,
+    /// Whether the next push has the gradient of the last one, and must be as stale as that.
+    repeats: bool,
     finished: bool,
 }
 
@@ -133,6 +137,7 @@ impl Worker {
             is_done: false,
             is_ready: false,
             is_void: false,
+            repeats: false,
             finished: false,
         }
     }
@@ -195,6 +200,11 @@ impl Worker {
         self.links.iter_mut().for_each(|link| link.used = None);
     }
 
+    /// Notes that the next push sends the last gradient again, although a pull lies between them.
+    pub fn repeat_push(&mut self) {
+        self.repeats = self.until == AckPolicy::Held;
+    }
+
     /// Notes that the parameters have been replaced. The next pull asks for the current round again.
     pub fn invalidate(&mut self) {
         self.is_ready = false;
@@ -251,7 +261,9 @@ impl Worker {
             Event::Push { work, pull } => {
                 assert!(!self.is_busy(), "one request is in flight at a time");
                 let Resume { sequence, step } = self.next;
+                let repeats = std::mem::take(&mut self.repeats);
                 if self.is_void {
+                    self.links.iter_mut().for_each(|link| link.base = link.pulled);
                     out.extend([Effect::Feedback(Feedback::Undone), Effect::Taken(PushResult::Unused)]);
                     self.wants_values = pull;
                     if pull {
@@ -268,7 +280,8 @@ impl Worker {
                 for link in &mut self.links {
                     let newest =
                         link.have[computes_on].expect("a gradient is computed on values that were pulled");
-                    link.base = link.used.unwrap_or(newest);
+                    // A rollback may have lost the version that a repeated gradient was computed on.
+                    link.base = if repeats { link.base.min(newest) } else { link.used.unwrap_or(newest) };
                     link.used = (self.ahead > 0).then_some(newest);
                 }
                 self.send_push(out);
@@ -459,7 +472,7 @@ impl Worker {
             Reply::Values { step, version, clients } => {
                 link.awaits_values = false;
                 link.have[incoming] = Some(version);
-                link.step = step;
+                (link.step, link.pulled) = (step, version);
                 link.clients = clients;
             }
             Reply::CollectResiduals { checkpoint, next, all } => {

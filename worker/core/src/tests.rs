@@ -424,3 +424,22 @@ fn who_was_told_of_the_end_asks_again_in_each_new_lineage() {
         assert_eq!(effects, [0, 1].map(|shard| Effect::Send { shard, push: None, pull }));
     }
 }
+
+#[test]
+fn a_repeated_push_keeps_the_version_that_it_was_computed_on() {
+    let rejoins =
+        [(admitted(next(0, 0)), 9), (restored(next(0, 0), false), 9), (restored(next(0, 0), false), 2)];
+    for (rejoin, newest) in rejoins {
+        let mut worker = Worker::new(1, AckPolicy::Held);
+        handle(&mut worker, admitted(next(0, 0)));
+        handle(&mut worker, Event::Pull);
+        reply(&mut worker, 0, values(0, 3));
+        handle(&mut worker, PUSH);
+        handle(&mut worker, rejoin);
+        assert_eq!(reply(&mut worker, 0, values(0, newest)), [Effect::Ready { step: Step(0) }]);
+        worker.repeat_push();
+        let sent = handle(&mut worker, PUSH);
+        let base = Version(newest.min(3));
+        assert!(matches!(sent[..], [Effect::Send { push: Some(push), .. }] if push.base == base), "{sent:?}");
+    }
+}

@@ -361,7 +361,7 @@ impl BlockingClient {
         loop {
             let (pushed, step) = (gradient(self)?, self.client()?.step());
             match self.push_pull_to(pushed, work, values)? {
-                Next::Step(next) if next == step => {}
+                Next::Step(next) if next == step => self.client()?.core.repeat_push(),
                 next => return Ok(next),
             }
         }
