@@ -58,6 +58,8 @@ class Launcher:
         self.syncs_in_background: bool = hello["in_flight"] > 1
         # The run directory, where a worker saves the state that it needs after a restart.
         self.directory = Path(hello["directory"])
+        # Where a site of a federation saves the final model, if it does not share rank 0's directory.
+        self.model_copy: str | None = hello["model_copy"]
         # In fedbuff and fedasync, `windlass compare` limits the updates of all clients to those of fedavg.
         self.client_updates: int | None = hello["client_updates"]
         # A run that began before plan format 4 keeps its variables, its strategy and its data order.

@@ -9,9 +9,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use windlass_common::ids::WorkerId;
-use windlass_common::wire::{STUDY_COMPLETE, Site, SiteCounts};
+use windlass_common::wire::{STUDY_COMPLETE, Site, SiteActivity};
 use windlass_transport::tunnel::{TunnelListener, WebCertificate};
 use windlass_transport::{Connection, Endpoint, Incoming, Limits, Role};
 
@@ -24,6 +24,8 @@ use crate::{Notify, now_s, registry};
 pub const CONNECTIONS_PER_KEY_MAX: usize = 8;
 /// The time between two readings of the roster, which bounds how long a revoked member stays connected.
 const ROSTER_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the activity that a member has reported holds. It polls about once a second.
+const ACTIVITY_LIFETIME: Duration = Duration::from_secs(10);
 /// How long the last responses may take to arrive.
 const FAREWELL: Duration = Duration::from_secs(3);
 
@@ -74,7 +76,7 @@ pub(crate) struct Shared {
     roster: watch::Sender<Roster>,
     /// Held from reading the file until the result is published, so that an older roster cannot replace a newer one.
     reading: Mutex<()>,
-    below: Mutex<BTreeMap<WorkerId, SiteCounts>>,
+    activities: Mutex<BTreeMap<WorkerId, (SiteActivity, Instant)>>,
     sites: watch::Sender<Vec<Site>>,
     /// The admitted connections, oldest first.
     connections: Mutex<Vec<Connection>>,
@@ -104,7 +106,7 @@ impl Gate {
             model: watch::Sender::default(),
             roster: watch::Sender::default(),
             reading: Mutex::default(),
-            below: Mutex::default(),
+            activities: Mutex::default(),
             sites: watch::Sender::default(),
             connections: Mutex::default(),
             tunnels,
@@ -123,7 +125,7 @@ impl Gate {
         &self.training
     }
 
-    /// The sites that have enrolled.
+    /// The sites that have been invited.
     pub fn sites(&self) -> watch::Receiver<Vec<Site>> {
         self.shared.sites.subscribe()
     }
@@ -185,8 +187,15 @@ impl Shared {
         self.refresh(|study| study.change(decide)).await
     }
 
-    pub(crate) fn set_below(&self, combiner: WorkerId, counts: SiteCounts) {
-        self.below.lock().insert(combiner, counts);
+    pub(crate) fn set_activity(&self, member: WorkerId, activity: SiteActivity) {
+        self.activities.lock().insert(member, (activity, Instant::now()));
+    }
+
+    fn activity_of(&self, member: WorkerId) -> SiteActivity {
+        match self.activities.lock().get(&member) {
+            Some((activity, at)) if at.elapsed() < ACTIVITY_LIFETIME => *activity,
+            _ => SiteActivity::default(),
+        }
     }
 
     async fn refresh(
@@ -202,7 +211,7 @@ impl Shared {
     }
 
     fn publish(&self, roster: Roster) {
-        let sites = roster.sites(|combiner| self.below.lock().get(&combiner).copied().unwrap_or_default());
+        let sites = roster.sites(|member| self.activity_of(member));
         self.sites.send_if_modified(|known| std::mem::replace(known, sites.clone()) != sites);
         self.roster.send_replace(roster);
         self.enforce();

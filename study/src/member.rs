@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 use windlass_common::plan::Plan;
-use windlass_common::wire::{Body, HEADER_BYTES_MAX, Registry, SiteCounts};
+use windlass_common::wire::{Body, HEADER_BYTES_MAX, Registry, SiteActivity};
 use windlass_transport::tunnel::SCHEME;
 use windlass_transport::{FrameReceiver, Identity, Priority, PrivateKey};
 
@@ -138,16 +138,15 @@ impl Member {
             .map_err(|error| StudyError::Rejected(format!("the study's plan cannot be used: {error}")))
     }
 
-    /// Returns whether the study is complete, within about a second, and renews the certificate if that is due. A
-    /// combiner reports its own sites with `below`.
+    /// Returns whether the study is complete, within about a second, and renews the certificate if that is due.
     ///
     /// # Errors
     /// As [`Self::enroll`].
-    pub async fn poll(&mut self, below: SiteCounts) -> Result<bool, StudyError> {
+    pub async fn poll(&mut self, activity: SiteActivity) -> Result<bool, StudyError> {
         if now_s() >= self.renew_at_s {
             self.enroll().await?;
         }
-        match self.request(Registry::Poll { below }).await? {
+        match self.request(Registry::Poll { activity }).await? {
             (Registry::State { is_complete }, _) => Ok(is_complete),
             _ => Err(unexpected()),
         }
@@ -157,9 +156,13 @@ impl Member {
     ///
     /// # Errors
     /// As [`Self::enroll`].
-    pub async fn download(&mut self, path: &Path, below: impl Fn() -> SiteCounts) -> Result<(), StudyError> {
+    pub async fn download(
+        &mut self,
+        path: &Path,
+        activity: impl Fn() -> SiteActivity,
+    ) -> Result<(), StudyError> {
         loop {
-            if self.poll(below()).await?
+            if self.poll(activity()).await?
                 && let (Registry::Model { payload_bytes }, mut receiver) =
                     self.request(Registry::FetchModel).await?
                 && save(&mut receiver, payload_bytes, path).await.map_err(StudyError::writing(path))?

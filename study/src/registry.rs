@@ -66,8 +66,8 @@ async fn respond(
             Role::Invite(_) | Role::Worker(_),
             _,
         ) => enroll(connection, shared, &public_key, validates_only).await,
-        (Body::Registry(Registry::Poll { below }), Role::Worker(worker), _) => {
-            shared.set_below(worker, below);
+        (Body::Registry(Registry::Poll { activity }), Role::Worker(worker), _) => {
+            shared.set_activity(worker, activity);
             let mut model = shared.model.subscribe();
             Ok(Registry::State {
                 is_complete: timeout(POLL_WAIT, model.wait_for(Option::is_some)).await.is_ok(),

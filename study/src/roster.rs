@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::SITES_MAX;
-use windlass_common::wire::{Site, SiteCounts, SiteKind};
+use windlass_common::wire::{Presence, Site, SiteActivity, SiteKind};
 use windlass_transport::Role;
 
 use crate::error::StudyError;
@@ -132,19 +132,23 @@ impl Roster {
         }
     }
 
-    /// What the coordinator needs to know: the sites that have enrolled, and those that were revoked and have not
-    /// been invited again.
-    pub(crate) fn sites(&self, below: impl Fn(WorkerId) -> SiteCounts) -> Vec<Site> {
+    /// What the coordinator needs to know: the latest invitation of each site and combiner.
+    pub(crate) fn sites(&self, activity_of: impl Fn(WorkerId) -> SiteActivity) -> Vec<Site> {
         let site = |invitee: &Invitee| {
             let kind = match (invitee.kind, &invitee.enrollment) {
                 _ if invitee.is_revoked && self.is_superseded(invitee) => return None,
-                (_, None) if !invitee.is_revoked => return None,
                 (Kind::Combiner, _) => SiteKind::Combiner,
                 (_, Some(Enrollment { validates_only: true, .. })) => SiteKind::Validator,
                 _ => SiteKind::Trainer,
             };
             let (worker, name) = (invitee.slot?, invitee.name.clone());
-            Some(Site { worker, name, kind, is_revoked: invitee.is_revoked, below: below(worker) })
+            let SiteActivity { is_training, below } = activity_of(worker);
+            let presence = match invitee.enrollment {
+                None => Presence::Invited,
+                Some(_) if is_training => Presence::Training,
+                Some(_) => Presence::Enrolled,
+            };
+            Some(Site { worker, name, kind, is_revoked: invitee.is_revoked, presence, below })
         };
         self.0.iter().filter_map(site).collect()
     }

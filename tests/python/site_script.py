@@ -85,7 +85,7 @@ def main():
     parser.add_argument("--epochs", type=int, default=1000)
     parser.add_argument("--features", type=int, default=FEATURES)
     parser.add_argument(
-        "--hold", type=int, action="append", default=[], help="waits in this round for go-ROUND"
+        "--hold", type=int, action="append", default=[], help="waits in this round for its release"
     )
     parser.add_argument("--fail", type=int, help="raises an exception in this round")
     parser.add_argument("--scale", type=float, default=1, help="multiplies the updates of --scaled rounds")
@@ -110,7 +110,7 @@ def main():
     for _ in windlass.epochs(flags.epochs):
         if run.step in flags.hold:
             Path(f"held-{site}-{run.step}").touch()
-            while not Path(f"go-{run.step}").exists():
+            while not any(Path(f"go-{who}-{run.step}").exists() for who in (site, "all")):
                 time.sleep(0.02)
         if run.step == flags.fail:
             raise ValueError("the record of patient MARKER-4711 is invalid")

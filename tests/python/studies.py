@@ -94,8 +94,8 @@ class Study:
             lambda: all((self.workspace.path / f"held-{site}-{round}").exists() for site in sites)
         )
 
-    def release(self, round):
-        (self.workspace.path / f"go-{round}").touch()
+    def release(self, round, site="all"):
+        (self.workspace.path / f"go-{site}-{round}").touch()
 
     def model(self):
         tensors = load_file(self.path / "model.safetensors")

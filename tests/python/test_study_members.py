@@ -181,3 +181,13 @@ def test_a_site_says_which_kind_of_model_the_study_trains(study):
     assert "trains the model of a script" in study.join("s0", "--data", "data.csv").finish(2).stderr
     assert "join" in study.join("s0", "--", SCRIPT[0], "-c", "pass").finish(None).stderr
     finish(study.site(0), study.server)
+
+
+def test_the_start_waits_for_the_replacement_of_a_revoked_site(study):
+    server = study.start([0, 1, 2], "--rounds 2")
+    study.invite("s3")
+    study.workspace.run("windlass", "revoke", "study", "s2")
+    sites = [study.site(0), study.site(1)]
+    server.until(lambda: "waiting for sites: 2 of 3 are ready (not ready: s3)" in server.output)
+    finish(study.site(3), *sites, server)
+    study.assert_matches([[0, 1, 3]] * 2, [0, 1, 3])

@@ -2,8 +2,10 @@
 
 import re
 import sys
+import time
 
 import pytest
+import site_script
 from studies import Study, assert_identical, finish
 from workspace import requires
 
@@ -42,12 +44,25 @@ callbacks = [
 x, y = np.random.rand(40, 4), np.random.rand(40)
 model.fit(x, y, batch_size=10, epochs=int(sys.argv[1]), callbacks=callbacks, verbose=0)
 """
+JAX = """
+import sys, jax, numpy as np, windlass.jax
+batches = np.random.default_rng(0).random((4, 10, 4), np.float32)
+share = windlass.jax.join({"w": np.zeros(4, np.float32)})
+train = {"params": share.params, "momentum": np.zeros(4, np.float32)}
+for epoch in windlass.epochs(int(sys.argv[1]), state=[train]):
+    for x in share.batches(batches):
+        gradient = jax.grad(lambda w: ((x @ w - 1) ** 2).mean())(train["params"]["w"])
+        train["momentum"] = 0.9 * train["momentum"] + gradient
+        train["params"] = share({"w": train["params"]["w"] - 0.01 * train["momentum"]}, examples=10)
+    print(f"epoch {epoch}:")
+share.finish(train["params"])
+"""
 SITE = ["--", sys.executable, "train.py"]
 
 
-def serve_script(study, script, rounds):
+def serve_script(study, script, rounds, flags=""):
     (study.workspace.path / "train.py").write_text(script)
-    study.serve(f"{study.describe(*SITE[1:], 1)} --sites 1 --rounds {rounds}")
+    study.serve(f"{study.describe(*SITE[1:], 1)} --sites 1 --rounds {rounds} {flags}")
     study.invite("s0")
 
 
@@ -66,6 +81,7 @@ def uninterrupted_model(workspace):
         pytest.param(TORCH, 3, 2, id="torch-out-of-epochs", marks=requires("torch")),
         pytest.param(PLAIN_LOOP, 2, 4, id="plain-loop", marks=requires("torch")),
         pytest.param(KERAS, 2, 4, id="keras", marks=requires("keras", "jax")),
+        pytest.param(JAX, 2, 4, id="jax", marks=requires("jax")),
     ],
 )
 def test_an_extended_study_matches_an_uninterrupted_one(study, script, rounds, epochs):
@@ -81,13 +97,14 @@ def test_an_extended_study_matches_an_uninterrupted_one(study, script, rounds, e
 
 
 @requires("torch")
-def test_a_site_that_fails_after_its_update_repeats_that_epoch(study):
-    serve_script(study, TORCH, 4)
+@pytest.mark.parametrize(("rounds", "flags"), [(4, ""), (7, "--sync-every 2")])
+def test_a_site_that_fails_after_its_update_repeats_those_steps(study, rounds, flags):
+    serve_script(study, TORCH, rounds, flags)
     study.join("s0", *SITE, 4, env={"FAIL_AFTER": "1"}).finish(5)
     site = study.join("s0", *SITE, 4)
     finish(site, study.server)
     assert re.findall(r"epoch (\d): \[(\S+)\]", site.output) == [("1", "0.0125"), ("2", "0.00625")]
-    assert study.cohorts() == [[0]] * 4
+    assert study.cohorts() == [[0]] * rounds
 
 
 @requires("torch")
@@ -108,3 +125,44 @@ def test_a_restarted_server_still_knows_the_usual_norm(study):
     study.release(1)
     finish(site, server)
     study.assert_matches([[0], [], [0]], [0])
+
+
+@pytest.mark.parametrize("has_combiner", [False, True])
+def test_a_restarted_server_waits_for_a_site_in_a_long_epoch(study, has_combiner):
+    study.serve(f"{study.describe()} --sites 2 --quorum 1 --rounds 3 --rejoin-timeout 15")
+    study.invite("s0")
+    study.combiner("north", [1]) if has_combiner else study.invite("s1")
+    sites = [study.site(0), study.site(1, "--hold 1")]
+    study.wait_until_held(1, 1)
+    server = study.restart()
+    server.until(lambda: "s0: joined" in server.output)
+    time.sleep(18)
+    study.release(1)
+    finish(*sites, server)
+    study.assert_matches([[0, 1]] * 3, [0, 1])
+
+
+def test_an_update_that_is_sent_again_stays_stale(study):
+    study.start([0, 1], "--mode fedbuff --buffer 1 --rounds 100")
+    sites = [study.site(0, "--epochs 4 --hold 0 --hold 3"), study.site(1, "--epochs 1 --hold 0")]
+    study.wait_until_held(0, 0, 1)
+    study.release(0, site=0)
+    study.wait_until_held(3, 0)
+    study.server.stop()
+    server = study.serve(is_new=False)
+    study.release(0)
+    study.release(3)
+    finish(*sites, server)
+    assert [push["base"] for push in study.events("applied") if push["worker"] == 1] == [0]
+
+
+def test_a_restarted_combiner_reports_the_validation_of_its_open_round(study):
+    server = study.serve(f"{study.describe()} --sites 1 --rounds 2")
+    north = study.combiner("north", [0, 1])
+    sites = [study.site(site, "--hold 1") for site in (0, 1)]
+    study.wait_until_held(1, 0, 1)
+    north.restart()
+    study.release(1)
+    finish(*sites, north.server, server)
+    pooled = [site_script.accuracy(model, [0, 1]) for model in site_script.oracle([[0, 1]] * 2)]
+    assert [e["metrics"]["accuracy"] for e in study.events("validated")] == pytest.approx(pooled, abs=1e-6)

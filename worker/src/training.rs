@@ -6,10 +6,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, ensure};
 use windlass_common::exit::{Exit, FailureKind};
 use windlass_common::ids::{ClientId, Step, WorkerId};
-use windlass_common::plan::{Membership, Plan};
+use windlass_common::kernels::floats::Floats;
+use windlass_common::plan::{Membership, Mode, Plan};
 use windlass_common::wire::WorkerReport;
 use windlass_process::{Failure, OrExit};
 
@@ -39,10 +40,37 @@ pub fn train(
     options: TrainingOptions,
     interrupted: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Failure> {
-    train_with(options, interrupted, |plan| {
-        let threads = usize::try_from(plan.training.compute_threads).ok().and_then(NonZeroUsize::new);
-        Ok(models::with_threads(&plan.model.name, threads.unwrap_or(NonZeroUsize::MIN))?)
-    })
+    train_with(options, interrupted, built_in)
+}
+
+/// As [`train`] in fedavg, and returns the plan and the final parameters. Returns `None` if this worker has left early.
+///
+/// # Errors
+/// As [`train`], and if the run has another mode.
+pub fn train_and_fetch(
+    options: TrainingOptions,
+    interrupted: impl Future<Output = ()> + Send + 'static,
+) -> Result<Option<(Plan, Floats)>, Failure> {
+    let model = |plan: &Plan| {
+        ensure!(
+            matches!(plan.mode, Mode::Fedavg(_)),
+            "a worker can save the final model only with `--mode fedavg`"
+        );
+        built_in(plan)
+    };
+    let mut result = None;
+    train_then(options, interrupted, model, |client| {
+        let mut parameters = client.values();
+        client.fetch(Some(&mut parameters), false)?;
+        result = Some((client.plan().clone(), parameters));
+        Ok(())
+    })?;
+    Ok(result)
+}
+
+fn built_in(plan: &Plan) -> anyhow::Result<Box<dyn Model>> {
+    let threads = usize::try_from(plan.training.compute_threads).ok().and_then(NonZeroUsize::new);
+    Ok(models::with_threads(&plan.model.name, threads.unwrap_or(NonZeroUsize::MIN))?)
 }
 
 /// Trains the model that `model` makes, until the run has all its examples or `interrupted` resolves. Another
@@ -55,6 +83,16 @@ pub fn train_with(
     options: TrainingOptions,
     interrupted: impl Future<Output = ()> + Send + 'static,
     model: impl FnOnce(&Plan) -> anyhow::Result<Box<dyn Model>>,
+) -> Result<(), Failure> {
+    train_then(options, interrupted, model, |_| Ok(()))
+}
+
+/// As [`train_with`], and calls `finish` before the worker leaves a complete run.
+fn train_then(
+    options: TrainingOptions,
+    interrupted: impl Future<Output = ()> + Send + 'static,
+    model: impl FnOnce(&Plan) -> anyhow::Result<Box<dyn Model>>,
+    finish: impl FnOnce(&mut BlockingClient) -> Result<(), ClientError>,
 ) -> Result<(), Failure> {
     let begun = options.data.as_deref().and_then(Early::begin);
     let place = options.data.clone();
@@ -72,7 +110,7 @@ pub fn train_with(
         let prepared = prepare(model, client.plan(), client.worker(), (options.data, begun))?;
         train_as_planned(&mut client, prepared)
     });
-    match trained {
+    match trained.and_then(|report| finish(&mut client).map(|()| report).map_err(failure)) {
         Ok(report) => client.leave(report).map_err(failure),
         Err(failure) if failure.exit == Exit::Interrupted && is_elastic(client.plan()) => {
             tracing::info!("leaving the run, which continues without this worker");

@@ -17,7 +17,7 @@ use windlass_transport::{Connection, Limits};
 use windlass_worker::client::{BlockingClient, Client, ClientError, JoinOptions, OverlappedPush, Patience};
 use windlass_worker::models::Model;
 use windlass_worker::observer::{Observer, SnapshotReader, StatusStream};
-use windlass_worker::training::{TrainingOptions, train, train_with};
+use windlass_worker::training::{TrainingOptions, train, train_and_fetch, train_with};
 
 use scripted::{Scene, Stream, frame_bytes};
 
@@ -508,6 +508,11 @@ fn of_blocking_client() -> Vec<Case> {
         case(&["train"], "a coordinator that is mute", COORDINATOR_SILENT, async {
             let scene = play(Mute, Shard::Mute);
             let wait = move || train(options(&scene), pending()).unwrap_err().to_string();
+            tokio::task::spawn_blocking(wait).await.unwrap()
+        }),
+        case(&["train_and_fetch"], "a coordinator that is mute", COORDINATOR_SILENT, async {
+            let scene = play(Mute, Shard::Mute);
+            let wait = move || train_and_fetch(options(&scene), pending()).unwrap_err().to_string();
             tokio::task::spawn_blocking(wait).await.unwrap()
         }),
         case(&["train_with"], "a coordinator that is mute", COORDINATOR_SILENT, async {

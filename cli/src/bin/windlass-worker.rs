@@ -8,11 +8,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
-use windlass_common::{duration, exit};
-use windlass_process::{Failure, interrupted, log_to_stderr, report, settle};
+use windlass_checkpoint::write_model;
+use windlass_common::duration;
+use windlass_common::exit::{self, Exit};
+use windlass_process::{Failure, OrExit, interrupted, log_to_stderr, report, settle};
 use windlass_transport::Identity;
 use windlass_worker::client::{JoinOptions, Patience};
-use windlass_worker::training::{TrainingOptions, train};
+use windlass_worker::training::{TrainingOptions, train, train_and_fetch};
 
 /// Run one worker, which trains a built-in model on its partition of the data
 ///
@@ -31,6 +33,9 @@ struct Flags {
     /// CSV file or data directory on this machine [default: the path in the plan]
     #[arg(long, value_name = "PATH")]
     data: Option<PathBuf>,
+    /// Save the final model to this file (fedavg only)
+    #[arg(long, value_name = "FILE")]
+    out: Option<PathBuf>,
     /// How long to try to reach the coordinator and each server
     #[arg(long, alias = "connect-deadline", value_name = "TIME", default_value = "10s", value_parser = duration::parse_timeout)]
     connect_timeout: u64,
@@ -57,5 +62,12 @@ fn run(flags: Flags) -> Result<(), Failure> {
         connect_deadline,
         patience: Patience::default(),
     };
-    train(TrainingOptions { join, data: flags.data }, interrupted(flags.exit_with_stdin))
+    let (options, interrupted) =
+        (TrainingOptions { join, data: flags.data }, interrupted(flags.exit_with_stdin));
+    let Some(file) = flags.out else { return train(options, interrupted) };
+    let unwritable = format!("could not write {}", file.display());
+    file.parent().map_or(Ok(()), std::fs::create_dir_all).or_fail(Exit::System, unwritable.clone())?;
+    let Some((plan, parameters)) = train_and_fetch(options, interrupted)? else { return Ok(()) };
+    write_model(&file, &plan.layout().or_exit(Exit::Input)?, &plan.result_schema(), &parameters)
+        .or_fail(Exit::System, unwritable)
 }

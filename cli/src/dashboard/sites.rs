@@ -1,9 +1,9 @@
 //! Derives the tables of a study's sites and combiners from its status.
 
-use windlass_common::wire::{SiteCounts, SiteKind, SiteStatus, Status, Validation, WorkerState};
+use windlass_common::wire::{Presence, SiteCounts, SiteKind, SiteStatus, Status, Validation, WorkerState};
 use windlass_report::live::{LiveCombiner, LiveSite, LiveStudy, LiveValidation};
 
-/// The study as its server sees it; `None` before any site has enrolled.
+/// The study as its server sees it; `None` before any site has been invited.
 pub(super) fn study(name: &str, status: &Status) -> Option<LiveStudy> {
     let results =
         || status.sites.iter().filter(|of| !of.site.is_revoked).filter_map(|of| of.validation.as_ref());
@@ -45,6 +45,7 @@ fn state(of: &SiteStatus, status: &Status) -> &'static str {
         _ if of.site.is_revoked => "revoked",
         Some(WorkerState::Active) => "online",
         Some(WorkerState::Left) => "left",
+        _ if of.site.presence == Presence::Invited => "invited",
         _ => "offline",
     }
 }

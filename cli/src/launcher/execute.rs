@@ -122,6 +122,7 @@ fn single_node(plan: &Plan) -> Outcome<(NodeSpec, Identity)> {
         host: None,
         coordinator: String::new(),
         data: Some(plan.data.path.clone()),
+        model_copy: None,
     };
     Ok((spec, observer))
 }

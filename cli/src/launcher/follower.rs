@@ -119,6 +119,7 @@ async fn set_up(
     memory_check::check(&plan, None, servers, u32::from(node.worker().is_some() && script.is_none()))?;
     if node.worker().is_some() {
         spec.data = config.data_path()?;
+        spec.model_copy = node.model_copy(directory).filter(|_| plan.is_federation());
     }
     Ok((Processes::new(spec, directory, programs, script, None, options)?, plan))
 }

@@ -234,6 +234,7 @@ impl Processes {
         } else if !self.programs.is_custom_worker {
             // The worker starts loading the data before it has received the plan.
             self.node.data.iter().for_each(|data| add("--data", data.into()));
+            self.node.model_copy.iter().for_each(|file| add("--out", file.into()));
         }
         if is_server || !self.programs.is_custom_worker {
             add("--connect-timeout", self.connect_timeout_s.to_string().into());

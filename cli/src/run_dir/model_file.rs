@@ -4,11 +4,11 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use bytemuck::{cast_slice, cast_slice_mut};
+use bytemuck::cast_slice_mut;
 use safetensors::Dtype;
 use safetensors::tensor::Metadata;
 use serde::Deserialize;
-use windlass_checkpoint::{Header, HeaderError, ModelWriter, NAMES};
+use windlass_checkpoint::{Header, HeaderError, NAMES, write_model};
 use windlass_common::exit::Exit;
 use windlass_common::layout::Layout;
 use windlass_common::plan::{Plan, Schema};
@@ -139,16 +139,10 @@ pub(crate) fn metadata(file: &Path, key: &str) -> Outcome<Option<String>> {
 /// If the file cannot be written.
 pub(crate) fn write(file: &Path, plan: &Plan, parameters: &[f32]) -> Outcome<()> {
     let layout = plan.layout().or_exit(Exit::Input)?;
-    let variables = Vec::from_iter(layout.variables().iter().map(|v| (&v.name[..], &v.shape[..])));
     // These parameters take unscaled features already.
     let schema = Schema { scale: None, ..plan.data.schema.clone() };
-    let written = ModelWriter::new(file, &variables, &schema).and_then(|mut writer| {
-        for (variable, range) in layout.ranges().enumerate() {
-            writer.write(variable, 0, cast_slice(&parameters[range]))?;
-        }
-        writer.finish()
-    });
-    written.or_fail(Exit::System, format!("could not write {}", file.display()))
+    write_model(file, &layout, &schema, parameters)
+        .or_fail(Exit::System, format!("could not write {}", file.display()))
 }
 
 /// As [`locate`], for a file that may have no other tensors.

@@ -39,7 +39,7 @@ pub use header::{Header, HeaderError};
 pub use history::{Contents, Listed, Pruner, Skipped, Summary, list, newest, prune};
 pub use local::{LocalStore, write_file};
 pub use manifest::{Manifest, write_manifest};
-pub use model_writer::{ModelWriter, NAMES};
+pub use model_writer::{ModelWriter, NAMES, write_model};
 pub use name::{folder, manifest_file, parts, shard_file};
 #[cfg(feature = "object-store")]
 pub use remote::ObjectStore;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use safetensors::tensor::{Dtype, TensorInfo};
 use serde::Serialize;
+use windlass_common::layout::Layout;
 use windlass_common::plan::{Scale, Schema};
 
 use crate::header;
@@ -35,6 +36,19 @@ struct FirstLayer {
     shape: Vec<u64>,
     /// The weights and the biases.
     tensors: [Vec<f32>; 2],
+}
+
+/// Writes the file of a model whose variables lie end to end in `parameters`. See [`ModelWriter::new`] for `schema`.
+///
+/// # Errors
+/// If the file cannot be written.
+pub fn write_model(path: &Path, layout: &Layout, schema: &Schema, parameters: &[f32]) -> io::Result<()> {
+    let variables = Vec::from_iter(layout.variables().iter().map(|v| (&v.name[..], &v.shape[..])));
+    let mut writer = ModelWriter::new(path, &variables, schema)?;
+    for (variable, range) in layout.ranges().enumerate() {
+        writer.write(variable, 0, bytemuck::cast_slice(&parameters[range]))?;
+    }
+    writer.finish()
 }
 
 impl ModelWriter {

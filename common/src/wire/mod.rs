@@ -35,10 +35,12 @@ pub use status::{
     Blocked, CheckpointStatus, Checkpointed, Phase, ReplicaStatus, ShardStatus, Status, Traffic, WorkerState,
     WorkerStatus,
 };
-pub use study::{Registry, STUDY_COMPLETE, Site, SiteCounts, SiteKind, SiteStatus, Validation};
+pub use study::{
+    Presence, Registry, STUDY_COMPLETE, Site, SiteActivity, SiteCounts, SiteKind, SiteStatus, Validation,
+};
 
 /// The version of the messages. A program of another version is refused for that.
-pub const PROTOCOL: u16 = 27;
+pub const PROTOCOL: u16 = 28;
 /// Longest header, in bytes. A plan with the most variables fits.
 pub const HEADER_BYTES_MAX: usize = 32 << 20;
 

@@ -13,7 +13,7 @@ use crate::ids::WorkerId;
 /// The reason with which a study's server denies a connection for training once it has the final model.
 pub const STUDY_COMPLETE: &str = "the study is complete";
 
-/// A site or a combiner that has enrolled.
+/// A site or a combiner that has been invited.
 #[derive(
     Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
 )]
@@ -23,7 +23,42 @@ pub struct Site {
     pub name: String,
     pub kind: SiteKind,
     pub is_revoked: bool,
+    #[serde(default)]
+    pub presence: Presence,
     /// For a combiner, the sites that are connected to it, by its own account.
+    pub below: SiteCounts,
+}
+
+/// What the registry of a study knows of a member.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum Presence {
+    /// It has not used its invitation yet.
+    Invited,
+    #[default]
+    Enrolled,
+    /// It has recently reported that it [is training](SiteActivity::is_training).
+    Training,
+}
+
+/// What a member tells the registry about itself.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct SiteActivity {
+    /// Whether it will send a further request to the coordinator. It notices a restart of the server only then.
+    pub is_training: bool,
+    /// The sites of a combiner.
     pub below: SiteCounts,
 }
 
@@ -84,8 +119,8 @@ pub enum Registry {
     Enroll { public_key: Vec<u8>, validates_only: bool },
     /// The certificate as PEM, the seconds for which it is valid, and the study's plan.
     Enrolled { certificate: String, lifetime_s: u64, plan: String },
-    /// Asks whether the study is complete. A combiner also reports its sites.
-    Poll { below: SiteCounts },
+    /// Asks whether the study is complete.
+    Poll { activity: SiteActivity },
     /// With `is_complete`, the final model can be fetched.
     State { is_complete: bool },
     /// Asks for the final model.
@@ -94,6 +129,13 @@ pub enum Registry {
     Model { payload_bytes: u64 },
     /// The site has stored the final model. The response is [`Registry::State`].
     HasModel,
+}
+
+impl Site {
+    /// Whether its updates count.
+    pub fn trains(&self) -> bool {
+        self.kind != SiteKind::Validator && !self.is_revoked
+    }
 }
 
 impl Status {

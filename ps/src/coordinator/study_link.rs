@@ -15,7 +15,7 @@ use windlass_ps_core::store::SliceValues;
 /// The channels between the server of a study and the program that hosts it.
 #[derive(Debug)]
 pub struct StudyLink {
-    /// The sites that have enrolled.
+    /// The sites that have been invited.
     pub sites: watch::Receiver<Vec<Site>>,
     /// The number of sites that took part in [`pool_sites`](crate::study::pool_sites), if that has just happened.
     pub pooled: Option<usize>,

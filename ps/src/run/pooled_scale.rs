@@ -15,9 +15,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 use windlass_common::exit::Exit;
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::{Mode, Plan};
-use windlass_common::wire::{Body, Envelope, HEADER_BYTES_MAX, Header, Moments, Reject, Site, SiteKind};
+use windlass_common::wire::{Body, Envelope, HEADER_BYTES_MAX, Header, Moments, Reject, Site};
 use windlass_process::{Failure, OrExit};
-use windlass_ps_core::coordinator::waiting_for_sites;
+use windlass_ps_core::coordinator::{StudySize, waiting_for_sites};
 use windlass_transport::{Endpoint, FrameReceiver, FrameSender, Incoming, Role};
 
 use crate::connections::flow_control::ConnectionTable;
@@ -82,20 +82,19 @@ pub async fn pool_sites<T>(
     let (mut owners, mut deadline, mut shown) = (Owners::new(endpoint, plan), None, String::new());
     let usable = loop {
         let roster = sites.borrow_and_update().clone();
-        let members = roster.iter().filter(|site| site.kind != SiteKind::Validator);
-        let (revoked, members): (Vec<_>, Vec<_>) = members.partition(|site| site.is_revoked);
+        let members = Vec::from_iter(roster.iter().filter(|site| site.trains()));
         let moments_of = |site: &Site| owners.found.get(&site.worker).filter(|moments| moments.examples > 0);
         let usable = Vec::from_iter(members.iter().filter_map(|&site| Some((site, moments_of(site)?))));
-        let planned = (plan.cluster.workers as usize).saturating_sub(revoked.len());
-        let quorum = plan.study_quorum(planned.max(members.len()));
+        let size = StudySize::new(plan, roster.iter());
+        let quorum = plan.study_quorum(size.members);
         let timeout = Instant::now() + Duration::from_secs(plan.cluster.join_deadline_s);
         deadline = (usable.len() >= quorum).then(|| deadline.unwrap_or(timeout));
-        if deadline.is_some_and(|deadline| usable.len() >= planned || Instant::now() >= deadline) {
+        if deadline.is_some_and(|deadline| usable.len() >= size.awaited || Instant::now() >= deadline) {
             outliers(&plan.data.schema.features, &usable).iter().for_each(|warning| notify(warning));
             break Vec::from_iter(usable.into_iter().map(|(_, moments)| moments.clone()));
         }
         let absent = members.iter().copied().filter(|site| moments_of(site).is_none());
-        let waiting = waiting_for_sites(usable.len(), planned.max(quorum), absent);
+        let waiting = waiting_for_sites(usable.len(), size.awaited.max(quorum), absent);
         tokio::select! {
             () = sleep(NOTICE), if waiting != shown => {
                 notify(&waiting);

@@ -2,12 +2,13 @@
 
 import math
 from collections.abc import Collection, Sequence
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from .. import _exit, _random, _tree
+from .. import _exit, _model_file, _random, _tree
 from .._connection import Connection
 from .._errors import note, refused, warn
 from .._federation import discard_update
@@ -36,6 +37,8 @@ class Pushing(Strategy):
         self._frozen = {name for name, kind in replica.kinds().items() if kind is Kind.FROZEN}
         # Whether the script has been restarted, and has not taken a step since.
         self._is_catching_up = False
+        # Whether the snapshot that the script has resumed from has the run's current parameters.
+        self.is_snapshot_current = False
         self._snapshot_position = self._pushed_position = self.progress.position(Place.BATCH)
         self._steps_at_safe_point = self._snapshot_position.steps
 
@@ -94,7 +97,10 @@ class Pushing(Strategy):
         if training == self.connection.resumed_training:
             self._resume()
         _random.diverge(self.launcher.rank)
-        self._joined_digest = _tree.digest(self.replica.read(self.variables.names).values())
+        self._joined_digest = self._model_digest()
+
+    def _model_digest(self) -> str:
+        return _tree.digest(self.replica.read(self.variables.names).values())
 
     def _load_exact(self, with_values: bool, with_state: bool) -> None:
         """Loads what the servers store. No push may follow before the next pull."""
@@ -143,6 +149,7 @@ class Pushing(Strategy):
                 self._load_exact_tensors(snapshot.get("exact", {}))
                 _random.restore(snapshot["random"])
             self._catch_up()
+            self.is_snapshot_current = snapshot.get("model") == self._model_digest()
 
         saved = _tree.loads(snapshot["progress"]) | {"cursors": {}} if snapshot else None
         self.connection.is_skipping = True
@@ -174,7 +181,7 @@ class Pushing(Strategy):
 
     def _prepare(self) -> None:
         # Any edit before the first step counts as loading, because every worker makes the same one.
-        if _tree.digest(self.replica.read(self.variables.names).values()) != self._joined_digest:
+        if self._model_digest() != self._joined_digest:
             self.weights_loaded()
         if self._is_catching_up:
             self.has_loaded_weights = False
@@ -286,7 +293,7 @@ class Pushing(Strategy):
             return
         # What the script does once per epoch, such as stepping a scheduler, is never more than a push old.
         is_new_epoch = now.epochs != before.epochs or place == Place.LOOP and not self._counts_steps()
-        if is_new_epoch or follows_step and self._local.is_snapshot_due:
+        if is_new_epoch or follows_step and (self.launcher.is_site or self._local.is_snapshot_due):
             self._save_snapshot(now)
 
     def _exact_tensors(self) -> Named:
@@ -312,6 +319,7 @@ class Pushing(Strategy):
             "shared": None if position.place == Place.FINISH else self.replica.shared_state(),
             "own": self.replica.own_state(),
             "exact": self._exact_tensors(),
+            "model": self._model_digest() if self.replica.is_copy and position.steps else None,
         }
         # A script that continued here would lack the gradients that it has accumulated.
         is_pending = self.is_in_step and position.place != Place.FINISH
@@ -381,7 +389,9 @@ class Pushing(Strategy):
         self._check_variances()
         _random.reseed(self.launcher.seed, training)
         self._record_result()
-        if stands_in:
+        if self.launcher.model_copy is not None and self.client.is_federation():
+            _model_file.write(Path(self.launcher.model_copy), self.replica.state_dict())
+        elif stands_in:
             self._save_model()
             warn(
                 f"worker 0 is gone, so worker {self.launcher.rank} completes the final model, and what the "

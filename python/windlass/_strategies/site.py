@@ -78,11 +78,11 @@ class Site(Updates):
             super().safe_point(place)
 
     def _match_snapshot(self, position: Position, snapshot: dict[str, Any]) -> tuple[Position, bool]:
-        if self._has_epoch_rounds and snapshot:
+        if snapshot and (self._has_epoch_rounds or position.place == Place.BATCH):
             saved = Position(*snapshot["position"])
             if saved.steps < position.steps:
-                # The update has counted, but the state after its epoch is lost. A site's epochs need not
-                # match the rounds, so it repeats that one.
+                # The update has counted, but the state after its steps is lost. A site's epochs need not
+                # match the rounds, so it repeats those steps.
                 return saved, False
         return super()._match_snapshot(position, snapshot)
 

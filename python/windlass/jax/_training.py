@@ -84,6 +84,8 @@ class Training:
         strategy, replica = self.strategy, self._replica
         self._wait()
         strategy.before_step()
+        if isinstance(strategy, Updates) and strategy.is_snapshot_current:
+            self._is_behind = False
         examples, loss = 0 if self._is_filler else int(examples), None if loss is None else float(loss)
         if not self._is_behind:
             replica.adopt(params)

@@ -26,7 +26,7 @@ pub struct LiveSite {
     pub worker: u32,
     /// `trainer`, `validator` or `combiner`.
     pub role: &'static str,
-    /// `online`, `offline`, `left` or `revoked`.
+    /// `invited`, `online`, `offline`, `left` or `revoked`.
     pub state: &'static str,
     /// Its latest result.
     pub validation: Option<LiveValidation>,

@@ -8,8 +8,8 @@ use windlass_common::rng::Rng;
 use windlass_common::wire::{
     Activity, Answer, Begins, Body, Call, CallId, Chunk, ChunkResult, Codec, Fetch, Group, LogEntry, Meter,
     ModelVariable, Moments, OnFinished, Opaque, Operation, Order, Outcome, Part, Profile, PublicationId,
-    Pull, Push, Question, RankNotice, Registry, Reject, Report, Resume, Segment, Signals, SiteCounts, Source,
-    Span, StageInfo, Stop, Times, Traffic, Values, Wait, Welcome, WorkCounts, WorkerReport,
+    Pull, Push, Question, RankNotice, Registry, Reject, Report, Resume, Segment, Signals, SiteActivity,
+    Source, Span, StageInfo, Stop, Times, Traffic, Values, Wait, Welcome, WorkCounts, WorkerReport,
 };
 
 const SHARD: ShardId = ShardId(0);
@@ -150,7 +150,7 @@ fn registry() -> Vec<Registry> {
     vec![
         Registry::Enroll { public_key: vec![4; 65], validates_only: false },
         Registry::Enrolled { certificate: "certificate".into(), lifetime_s: 10, plan: "format = 4".into() },
-        Registry::Poll { below: SiteCounts::default() },
+        Registry::Poll { activity: SiteActivity::default() },
         Registry::State { is_complete: true },
         Registry::FetchModel,
         Registry::Model { payload_bytes: 0 },

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use windlass_common::ids::{ClientId, Sequence, Step, WorkerId};
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{Fedavg, Hosting, Mode, Sampler, Stale, StalenessScaling, Study, Weights};
-use windlass_common::wire::{Resume, Site, SiteCounts, SiteKind, Task};
+use windlass_common::wire::{Presence, Resume, Site, SiteCounts, SiteKind, Task};
 
 use crate::cluster::local;
 
@@ -157,15 +157,28 @@ pub(super) fn worker(word: &str) -> Result<WorkerId, String> {
 }
 
 /// `w3` is a site that trains, `w3:validator` one that only validates, and `w3:revoked` one that was revoked.
+/// `w3:invited` has not enrolled, and `w3:training` has told the registry that it is training.
 pub(super) fn site(word: &str) -> Result<Site, String> {
     let (name, note) = word.split_once(':').unwrap_or((word, ""));
     let (kind, is_revoked) = match note {
-        "" => (SiteKind::Trainer, false),
+        "" | "invited" | "training" => (SiteKind::Trainer, false),
         "validator" => (SiteKind::Validator, false),
         "revoked" => (SiteKind::Trainer, true),
         _ => return Err(format!("{word:?} is not a site, such as w0, w0:validator or w0:revoked")),
     };
-    Ok(Site { worker: worker(name)?, name: name.into(), kind, is_revoked, below: SiteCounts::default() })
+    let presence = match note {
+        "invited" => Presence::Invited,
+        "training" => Presence::Training,
+        _ => Presence::Enrolled,
+    };
+    Ok(Site {
+        worker: worker(name)?,
+        name: name.into(),
+        kind,
+        is_revoked,
+        presence,
+        below: SiteCounts::default(),
+    })
 }
 
 /// `c3@w0` is client 3, which worker 0 trains; `w0` is a worker that pushes for itself.

@@ -56,7 +56,7 @@ impl Played {
                     placed: None,
                     checkpoint: Some(2),
                     at_us: 0,
-                    members: Default::default(),
+                    members: command.find("member")?.map(WorkerId).into_iter().collect(),
                     slowest: Step(open),
                     next: 3,
                     damaged: String::new(),

@@ -68,6 +68,8 @@ pub(crate) struct NodeSpec {
     pub(crate) coordinator: String,
     /// The path of the data on this node, if it is known before the plan arrives.
     pub(crate) data: Option<String>,
+    /// Where the built-in worker saves the final model.
+    pub(crate) model_copy: Option<PathBuf>,
 }
 
 /// One `windlass join` process and its place in the run.
@@ -180,7 +182,14 @@ impl Node {
             host: Some(host.to_owned()),
             coordinator,
             data: None,
+            model_copy: None,
         })
+    }
+
+    /// Where this rank saves the final model of a federation, unless it can read that of rank 0.
+    pub(crate) fn model_copy(&self, directory: &Path) -> Option<PathBuf> {
+        let rank = self.rank.rank;
+        (rank > 0 && !self.shares_directory()).then(|| directory.join(format!("worker-{rank}.safetensors")))
     }
 }
 

@@ -43,6 +43,8 @@ pub(super) struct Hello {
     in_flight: u32,
     /// The run directory, where the worker saves what it needs after a restart.
     directory: PathBuf,
+    /// Where the worker saves the final model if the run is a federation.
+    model_copy: Option<PathBuf>,
     init_from: Option<PathBuf>,
     extends: bool,
     /// Whether an earlier process of this worker has asked to be restarted without skipping any work.
@@ -90,6 +92,7 @@ impl Hello {
             every_seconds: if let Some(Every::Seconds(seconds)) = every { Some(seconds) } else { None },
             in_flight: interval.map_or(plan.mode.in_flight(), |interval| interval.in_flight),
             directory: absolute(run),
+            model_copy: options.node.as_ref().and_then(|node| node.model_copy(&absolute(run))),
             init_from: options.init_from.as_deref().map(absolute),
             extends: options.extends,
             starts_over: false,

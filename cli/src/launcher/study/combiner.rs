@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
-use windlass_common::wire::{Moments, SiteCounts};
+use windlass_common::wire::{Moments, SiteActivity};
 use windlass_ps::study::pool_sites;
 use windlass_study::{Kind, Member, StudyDirectory};
 use windlass_worker::client::{JoinOptions, report_moments};
@@ -95,13 +95,16 @@ impl Combiner<'_> {
     async fn train(&mut self, server: &Server, mut plan: Plan, downloaded: &Path) -> Outcome<()> {
         let pooled = self.pool(server, &mut plan).await?;
         let ((models, from_uplink), (to_uplink, reports)) = (mpsc::channel(1), mpsc::unbounded_channel());
-        let (uplink, counts) =
-            (Uplink::new(self.join_options()?, models, reports), Mutex::<SiteCounts>::default());
+        let activity = Mutex::<SiteActivity>::default();
+        let uplink = Uplink::new(self.join_options()?, models, reports);
         let local = async {
-            tokio::try_join!(server.train(&plan, pooled, None, Some((from_uplink, to_uplink))), uplink.run())
+            tokio::try_join!(
+                server.train(&plan, pooled, None, Some((from_uplink, to_uplink))),
+                uplink.run(&activity)
+            )
         };
         let (mut local, mut download) =
-            (Box::pin(local), Box::pin(self.member.download(downloaded, || *counts.lock())));
+            (Box::pin(local), Box::pin(self.member.download(downloaded, || *activity.lock())));
         tokio::select! {
             ended = &mut local => {
                 ended?;
@@ -113,7 +116,7 @@ impl Combiner<'_> {
                 let _ = timeout(ENDING, local).await;
                 Ok(())
             }
-            never = server.watch(|status| *counts.lock() = status.site_counts()) => match never {},
+            never = server.watch(|status| activity.lock().below = status.site_counts()) => match never {},
         }
     }
 

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use windlass_common::exit::Exit;
-use windlass_common::wire::SiteCounts;
+use windlass_common::wire::SiteActivity;
 use windlass_study::{Invitation, Kind, Member, StudyError};
 
 use super::initial_state::PREVIOUS_MODEL_FILE;
@@ -49,7 +49,7 @@ async fn has_final_model(member: &mut Member, directory: &Path) -> Outcome<bool>
     if !directory.join(MODEL_FILE).exists() {
         return Ok(false);
     }
-    let Ok(polled) = tokio::time::timeout(PROBE_TIMEOUT, member.poll(SiteCounts::default())).await else {
+    let Ok(polled) = tokio::time::timeout(PROBE_TIMEOUT, member.poll(SiteActivity::default())).await else {
         // The server exits once every member has the model.
         return Ok(true);
     };

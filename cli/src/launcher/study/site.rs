@@ -1,5 +1,6 @@
 //! Runs a site: enrolls it, supervises its training process, and saves the final model.
 
+use std::cell::Cell;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,7 +10,7 @@ use tokio::time::{sleep, timeout};
 use windlass_common::exit::Exit;
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::{OWN_MODEL, Plan};
-use windlass_common::wire::SiteCounts;
+use windlass_common::wire::SiteActivity;
 use windlass_process::LOG_VARIABLE;
 use windlass_study::{Invitation, Member};
 use windlass_transport::Role;
@@ -84,16 +85,21 @@ async fn take_part(
     }
     let plan = member.enroll().await.map_err(failure)?;
     check_workload(&plan, flags)?;
-    if member.poll(SiteCounts::default()).await.map_err(failure)? {
-        download(member, directory).await?;
+    if member.poll(SiteActivity::default()).await.map_err(failure)? {
+        download(member, directory, &Cell::new(false)).await?;
         member.confirm().await;
         return Ok(());
     }
     flags.data.iter().try_for_each(|data| block_in_place(|| check_data(&plan, data, flags.validate_only)))?;
     let trainer = slot.insert(Trainer::new(member, &plan, directory, flags)?);
     let is_script = matches!(trainer.source, Source::Script(_));
-    let mut training = Box::pin(trainer.run());
-    let mut downloading = Box::pin(download(member, directory));
+    let is_training = Cell::new(true);
+    let mut training = Box::pin(async {
+        let trained = trainer.run().await;
+        is_training.set(false);
+        trained
+    });
+    let mut downloading = Box::pin(download(member, directory, &is_training));
     let trained = tokio::select! {
         downloaded = &mut downloading => {
             downloaded?;
@@ -119,10 +125,11 @@ async fn take_part(
 }
 
 /// Saves the final model, together with the final plan, which `windlass eval` needs.
-async fn download(member: &mut Member, directory: &Path) -> Outcome<()> {
-    while !member.poll(SiteCounts::default()).await.map_err(failure)? {}
+async fn download(member: &mut Member, directory: &Path, is_training: &Cell<bool>) -> Outcome<()> {
+    let activity = || SiteActivity { is_training: is_training.get(), ..SiteActivity::default() };
+    while !member.poll(activity()).await.map_err(failure)? {}
     run_dir::write_whole(directory, PLAN_FILE, &member.enroll().await.map_err(failure)?.to_text())?;
-    member.download(&directory.join(MODEL_FILE), SiteCounts::default).await.map_err(failure)
+    member.download(&directory.join(MODEL_FILE), SiteActivity::default).await.map_err(failure)
 }
 
 fn check_workload(plan: &Plan, flags: &SiteFlags) -> Outcome<()> {

@@ -1,11 +1,12 @@
 //! Takes part in the rounds of the server above, on behalf of a combiner's sites.
 
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use windlass_common::exit::Exit;
 use windlass_common::ids::{ClientId, Step};
 use windlass_common::plan::BATCH_MAX;
 use windlass_common::records::Event;
-use windlass_common::wire::{Validation, WorkerReport};
+use windlass_common::wire::{SiteActivity, Validation, WorkerReport};
 use windlass_ps::study::{Exported, GlobalModel, Readiness, StudyReport};
 use windlass_worker::client::{Client, ClientError, JoinOptions, Next, Work};
 
@@ -55,10 +56,13 @@ impl Uplink {
     }
 
     /// Returns when the training above has ended.
-    pub(super) async fn run(mut self) -> Outcome<()> {
+    pub(super) async fn run(mut self, activity: &Mutex<SiteActivity>) -> Outcome<()> {
         while !self.has_ended {
             self.wait_until(|uplink| uplink.readiness != Readiness::Waiting).await;
-            match self.take_part().await {
+            activity.lock().is_training = true;
+            let taken = self.take_part().await;
+            activity.lock().is_training = false;
+            match taken {
                 Err(error) if error.is_study_complete() => break,
                 Err(error) if error.is_ending() => {}
                 taken => taken.map_err(|error| Failure::of(error.exit(), error))?,

@@ -166,6 +166,8 @@ impl Supervisor {
             self.progress.notice(&format!(
                 "warning: the run finished before {name} had restarted, so its remaining data was not trained on"
             ));
+        } else if self.plan.is_federation() && was_dead_at_end(self.processes.directory(), exited.role) {
+            self.failed_site.get_or_insert(exited);
         } else {
             self.failed_script.get_or_insert(exited);
         }

@@ -5,6 +5,7 @@ use windlass_common::slice_map::SliceMap;
 use windlass_common::wire::{Order, Phase};
 
 use super::rounds::Rounds;
+use super::validation::Validations;
 use super::{Coordinator, Effect};
 use crate::Time;
 
@@ -37,6 +38,8 @@ pub(super) struct Upstream {
     readiness: Readiness,
     /// The round whose model the shards have.
     installed: Option<Step>,
+    /// What the sites have reported before a restarted combiner knows its round again.
+    pub(super) early_validations: Validations,
 }
 
 impl Coordinator {
@@ -82,6 +85,11 @@ impl Coordinator {
         self.guard.retain(|_| false);
         if self.upstream.installed.replace(step).is_none() {
             self.to_all_shards(&Order::Start, out);
+        }
+        for (worker, result) in std::mem::take(&mut self.upstream.early_validations) {
+            if model.round == Some(Step(result.round)) {
+                self.record_validation(worker, result, out);
+            }
         }
         match model.round {
             Some(_) => self.open_round(now, out),

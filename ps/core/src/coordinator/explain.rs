@@ -33,7 +33,7 @@ pub(super) fn waiting(of: &Coordinator) -> String {
     match (of.phase, &of.failure) {
         (_, Some(reason)) => reason.clone(),
         (Phase::Gathering, _) if of.plan.study.is_some() => {
-            of.describe_wait(of.awaited_sites().0.max(of.quorum()))
+            of.describe_wait(of.awaited_sites(of.now).max(of.quorum()))
         }
         (Phase::Gathering, _) if of.loading_since.is_some() => {
             let names: Vec<String> = of.loading().map(|id| id.to_string()).collect();

@@ -27,7 +27,7 @@ impl Coordinator {
     /// The number of updates that a round needs.
     pub(super) fn quorum(&self) -> usize {
         match (self.plan.study, &self.plan.mode) {
-            (Some(_), _) => self.plan.study_quorum(self.study_members()),
+            (Some(_), _) => self.plan.study_quorum(self.study_size().members),
             (None, Mode::Fedavg(fedavg)) => fedavg.quorum as usize,
             (None, _) => 0,
         }

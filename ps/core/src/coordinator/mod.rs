@@ -22,6 +22,7 @@ mod stages;
 mod start;
 mod status;
 mod study;
+mod study_start;
 mod validation;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,7 +43,7 @@ pub use combiner::{GlobalModel, Readiness};
 pub use event::{Effect, Event};
 pub use replica_placement::{Copy, PLACED_AGAIN_S, SEATED_WITHIN_S};
 pub use study::RESIDUALS_AWAITED_S;
-pub use study::waiting_for_sites;
+pub use study_start::{StudySize, waiting_for_sites};
 pub use windlass_common::records::Placed;
 
 use crate::coordinator::averaging::Averaging;

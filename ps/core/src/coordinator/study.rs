@@ -1,4 +1,4 @@
-//! Decides when a study starts, which sites its rounds ask, and when it ends.
+//! Decides which sites a study's rounds ask, and when it ends.
 //!
 //! A study never gives up waiting for its sites, and they never wait for each other outside a round. It opens a round
 //! only once the previous one is in a checkpoint, so a restart of the server costs no site an epoch. Likewise it gives
@@ -21,18 +21,11 @@ pub const RESIDUALS_AWAITED_S: u64 = 5;
 /// The roster of a study, and the progress of its start and its end.
 #[derive(Debug)]
 pub(super) struct Study {
-    sites: BTreeMap<WorkerId, Site>,
+    pub(super) sites: BTreeMap<WorkerId, Site>,
     /// Since when a quorum has been waiting for the other sites.
-    quorum_since: Option<Time>,
+    pub(super) quorum_since: Option<Time>,
     /// Whether no further step closes, although the shards may not know that yet.
     pub(super) is_concluded: bool,
-}
-
-/// Says what a study is waiting for. The `absent` sites have enrolled.
-pub fn waiting_for_sites<'a>(ready: usize, awaited: usize, absent: impl Iterator<Item = &'a Site>) -> String {
-    let names = Vec::from_iter(absent.map(|site| site.name.as_str())).join(", ");
-    let absent = if names.is_empty() { names } else { format!(" (not ready: {names})") };
-    format!("waiting for sites: {ready} of {awaited} are ready{absent}")
 }
 
 impl Study {
@@ -50,7 +43,7 @@ impl Study {
 
     /// Whether a site's updates count.
     pub(super) fn trains(&self, id: WorkerId) -> bool {
-        !self.is_validator(id) && !self.is_revoked(id)
+        self.sites.get(&id).is_none_or(Site::trains)
     }
 }
 
@@ -69,62 +62,12 @@ impl Coordinator {
         }
     }
 
-    /// The number of sites that the study was planned with, less those that were revoked.
-    fn planned_sites(&self) -> usize {
-        let revoked = self.study.sites.values().filter(|s| s.is_revoked && s.kind != SiteKind::Validator);
-        (self.plan.cluster.workers as usize).saturating_sub(revoked.count())
-    }
-
-    /// The number of direct members that train. Until the planned sites have enrolled, it includes them.
-    pub(super) fn study_members(&self) -> usize {
-        self.study.sites.keys().filter(|id| self.study.trains(**id)).count().max(self.planned_sites())
-    }
-
     pub(super) fn site_statuses(&self) -> Vec<SiteStatus> {
         let status = |site: &Site| SiteStatus {
             site: site.clone(),
             validation: self.validations.get(&site.worker).cloned(),
         };
         self.study.sites.values().map(status).collect()
-    }
-
-    /// The sites that could train now.
-    pub(super) fn present_sites(&self) -> usize {
-        self.workers.iter().filter(|(id, w)| w.is_ready() && !w.is_loading && self.study.trains(**id)).count()
-    }
-
-    /// Says how many of the `awaited` sites could train now, and which of the enrolled ones could not.
-    pub(super) fn describe_wait(&self, awaited: usize) -> String {
-        let is_present = |id| self.workers.get(id).is_some_and(|w| w.is_ready() && !w.is_loading);
-        let absent = self.study.sites.iter().filter(|(id, _)| self.study.trains(**id) && !is_present(*id));
-        waiting_for_sites(self.present_sites(), awaited, absent.map(|(_, site)| site))
-    }
-
-    /// The number of sites that the start waits for, and for how many seconds once a quorum is present.
-    pub(super) fn awaited_sites(&self) -> (usize, u64) {
-        let cluster = &self.plan.cluster;
-        let (count, timeout) = match &self.restore {
-            Some(restore) if restore.state.open.0 > 0 => (
-                restore.members.iter().filter(|id| self.study.trains(**id)).count(),
-                cluster.rejoin_deadline_s,
-            ),
-            // A combiner has no checkpoint that tells which sites it had.
-            Some(_) if self.plan.is_combiner() => (self.planned_sites(), cluster.rejoin_deadline_s),
-            _ => (self.planned_sites(), cluster.join_deadline_s),
-        };
-        (count.min(self.federation.awaited_max.unwrap_or(count)), timeout)
-    }
-
-    pub(super) fn start_study_if_due(&mut self, now: Time, out: &mut Vec<Effect>) {
-        let present = self.present_sites();
-        if !self.is_placed() || (present < self.quorum() && !self.is_study_over()) {
-            self.study.quorum_since = None;
-            return;
-        }
-        let ((awaited, timeout), since) = (self.awaited_sites(), *self.study.quorum_since.get_or_insert(now));
-        if present >= awaited || now >= since.plus_seconds(timeout) {
-            self.start(now, out);
-        }
     }
 
     /// Whether the next round, or the end, has to wait for a checkpoint, which this begins if necessary.
@@ -153,7 +96,7 @@ impl Coordinator {
         self.plan.study_rounds().is_some_and(|rounds| self.closing.open().0 >= rounds)
     }
 
-    fn is_study_over(&self) -> bool {
+    pub(super) fn is_study_over(&self) -> bool {
         let is_concluded = self.study.is_concluded || self.rounds.as_ref().is_some_and(Rounds::are_over);
         is_concluded || self.has_all_steps() || self.is_study_exhausted()
     }
@@ -164,7 +107,7 @@ impl Coordinator {
         let needed = if self.rounds.is_some() { self.quorum() } else { 1 };
         let finished =
             self.workers.iter().filter(|(id, w)| w.has_finished() && self.study.trains(**id)).count();
-        let is_short = finished > 0 && self.study_members().saturating_sub(finished) < needed;
+        let is_short = finished > 0 && self.study_size().members.saturating_sub(finished) < needed;
         is_short && self.are_finishes_flushed()
     }
 

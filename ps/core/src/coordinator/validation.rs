@@ -23,15 +23,25 @@ impl Coordinator {
         metrics
             .retain(|(name, value)| value.is_finite() && (name != "accuracy" || (0.0..=1.0).contains(value)));
         let newest = self.closing.open().0;
+        let validation = Validation { round: round.unwrap_or(newest), examples, metrics };
         // A restarted combiner counts from 0 until it has a model, and its final model has a number of its own.
         let is_renumbered = self.plan.is_combiner() && (self.awaits_upstream() || self.all_done);
-        if is_renumbered && round == Some(newest) {
-            return;
+        if is_renumbered && round >= Some(newest) {
+            self.upstream.early_validations.insert(worker, validation);
+        } else if validation.round <= newest {
+            self.record_validation(worker, validation, out);
         }
-        let validation = Validation { round: round.unwrap_or(newest), examples, metrics };
+    }
+
+    pub(super) fn record_validation(
+        &mut self,
+        worker: WorkerId,
+        validation: Validation,
+        out: &mut Vec<Effect>,
+    ) {
         // A site reports again if it rejoins in the same round.
         let is_known = self.validations.get(&worker).is_some_and(|known| known.round == validation.round);
-        if !is_known && validation.round <= newest && examples > 0 {
+        if !is_known && validation.examples > 0 {
             self.validations.insert(worker, validation.clone());
             out.push(Effect::Validation { worker, validation });
         }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use windlass_common::ids::{Sequence, ShardId, Step, WorkerId};
 use windlass_common::plan::{Aggregate, Mode};
-use windlass_common::wire::{Entry, Order, Site, SiteCounts, SiteKind, Validation};
+use windlass_common::wire::{Entry, Order, Presence, Site, SiteCounts, SiteKind, Validation};
 use windlass_ps_core::coordinator::Effect;
 
 use super::config::{Config, PARAMETERS};
@@ -116,12 +116,13 @@ impl<'a> Oracle<'a> {
         self.enrolled.contains(&site)
     }
 
-    pub(super) fn roster(&self) -> Vec<Site> {
+    pub(super) fn roster(&self, is_running: impl Fn(usize) -> bool) -> Vec<Site> {
         let site = |&index: &usize| Site {
             worker: WorkerId(index as u32),
             name: String::new(),
             kind: self.config.sites[index].kind,
             is_revoked: self.revoked.contains(&index),
+            presence: if is_running(index) { Presence::Training } else { Presence::Enrolled },
             below: SiteCounts::default(),
         };
         self.enrolled.iter().map(site).collect()

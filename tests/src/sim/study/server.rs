@@ -88,7 +88,7 @@ impl World<'_> {
 
     pub(super) fn send_roster(&mut self) {
         if self.server.is_some() {
-            self.coordinate(Event::Roster(self.oracle.roster()));
+            self.coordinate(Event::Roster(self.oracle.roster(|site| self.sites[site].is_running())));
         }
     }
 

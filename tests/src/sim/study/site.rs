@@ -97,7 +97,6 @@ impl Site {
 impl World<'_> {
     pub(super) fn enroll(&mut self, site: usize) {
         self.oracle.enroll(site);
-        self.send_roster();
         self.restart_process(site, Some(0));
     }
 
@@ -106,6 +105,7 @@ impl World<'_> {
         let site = &mut self.sites[index];
         site.process_number += 1;
         site.process = Process::new(&self.plan, after.map_or(Activity::Off, |_| Activity::Starting));
+        self.send_roster();
         self.reconnect_after(index, after.unwrap_or_default());
     }
 
@@ -256,6 +256,7 @@ impl World<'_> {
                 }
                 Effect::Ready { step } if *activity == (Activity::Exchanging { pushed: Some(step) }) => {
                     self.counts.add("updates sent again", 1);
+                    self.sites[index].process.core.repeat_push();
                     self.push(index);
                 }
                 Effect::Ready { .. } => self.validate(index, false),
@@ -292,6 +293,7 @@ impl World<'_> {
             let report = WorkerReport { finished: true, ..WorkerReport::default() };
             self.say(index, |session| Event::WorkerLeft { session, report });
             self.disconnect(index, Disconnect::Closed);
+            self.send_roster();
         } else if config.kind == SiteKind::Validator {
             self.say(index, |session| Event::Dropped { session, client, step });
             self.request(index, worker::Event::Pull);

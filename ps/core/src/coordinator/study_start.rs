@@ -1,0 +1,109 @@
+//! Decides which sites a study waits for when it starts, or when its server has been restarted.
+
+use std::collections::BTreeSet;
+
+use windlass_common::ids::{Incarnation, WorkerId};
+use windlass_common::plan::{Mode, Plan};
+use windlass_common::wire::{Presence, Site, SiteKind};
+
+use super::{Coordinator, Effect};
+use crate::Time;
+
+/// The numbers of sites that follow from a study's `--sites` and its roster.
+#[derive(Clone, Copy, Debug)]
+pub struct StudySize {
+    /// The direct members that train. Until the planned sites have enrolled, this includes them.
+    pub members: usize,
+    /// The sites that the first round waits for. A revoked one is awaited only if another invitation replaces it.
+    pub awaited: usize,
+}
+
+impl StudySize {
+    /// Counts the sites of a roster.
+    pub fn new<'a>(plan: &Plan, roster: impl Iterator<Item = &'a Site> + Clone) -> Self {
+        let count = |is_counted: fn(&&Site) -> bool| roster.clone().filter(is_counted).count();
+        let planned = plan.cluster.workers as usize;
+        let remaining =
+            planned.saturating_sub(count(|site| site.is_revoked && site.kind != SiteKind::Validator));
+        Self {
+            members: count(|site| site.trains() && site.presence != Presence::Invited).max(remaining),
+            awaited: count(|site| site.trains()).clamp(remaining, planned),
+        }
+    }
+}
+
+/// Says what a study is waiting for.
+pub fn waiting_for_sites<'a>(ready: usize, awaited: usize, absent: impl Iterator<Item = &'a Site>) -> String {
+    let names = Vec::from_iter(absent.map(|site| site.name.as_str())).join(", ");
+    let absent = if names.is_empty() { names } else { format!(" (not ready: {names})") };
+    format!("waiting for sites: {ready} of {awaited} are ready{absent}")
+}
+
+impl Coordinator {
+    pub(super) fn study_size(&self) -> StudySize {
+        StudySize::new(&self.plan, self.study.sites.values())
+    }
+
+    fn is_present(&self, id: WorkerId) -> bool {
+        self.workers.get(&id).is_some_and(|worker| worker.is_ready() && !worker.is_loading)
+    }
+
+    /// The sites that could train now.
+    fn present_sites(&self) -> usize {
+        self.workers.keys().filter(|&&id| self.is_present(id) && self.study.trains(id)).count()
+    }
+
+    fn absent_sites(&self) -> impl Iterator<Item = &Site> {
+        self.study.sites.values().filter(|site| site.trains() && !self.is_present(site.worker))
+    }
+
+    /// Says how many of the `awaited` sites could train now, and which of the invited ones could not.
+    pub(super) fn describe_wait(&self, awaited: usize) -> String {
+        waiting_for_sites(self.present_sites(), awaited, self.absent_sites())
+    }
+
+    /// The number of sites that the start still waits for, including those that are present.
+    pub(super) fn awaited_sites(&self, now: Time) -> usize {
+        let (cluster, since) = (&self.plan.cluster, self.study.quorum_since.unwrap_or(now));
+        let is_within = |seconds| now < since.plus_seconds(seconds);
+        let mut returning = self.sites_in_an_epoch(now.0.saturating_sub(since.0) / 1000);
+        let awaits_planned = match &self.restore {
+            Some(restore) if restore.state.open.0 > 0 => {
+                returning.extend(restore.members.iter().filter(|_| is_within(cluster.rejoin_deadline_s)));
+                false
+            }
+            // A combiner has no checkpoint that tells which sites it had.
+            Some(_) if self.plan.is_combiner() => is_within(cluster.rejoin_deadline_s),
+            _ => is_within(cluster.join_deadline_s),
+        };
+        let planned = if awaits_planned { self.study_size().awaited } else { 0 };
+        let missing = self.absent_sites().filter(|site| returning.contains(&site.worker)).count();
+        planned.min(self.federation.awaited_max.unwrap_or(planned)).max(self.present_sites() + missing)
+    }
+
+    /// The sites that have been training since before the server's restart. They rejoin only when their epoch ends, so
+    /// they get as long as a round would give them.
+    fn sites_in_an_epoch(&self, waited_ms: u64) -> BTreeSet<WorkerId> {
+        let (Some(restore), Mode::Fedavg(fedavg)) = (&self.restore, &self.plan.mode) else {
+            return BTreeSet::new();
+        };
+        if self.is_study_over() || fedavg.deadline_ms.is_some_and(|deadline| waited_ms >= deadline) {
+            return BTreeSet::new();
+        }
+        let had_joined = |id: &WorkerId| restore.state.incarnations.get(id) > Some(&Incarnation(0));
+        let training = self.study.sites.values().filter(|site| site.presence == Presence::Training);
+        training.map(|site| site.worker).filter(had_joined).collect()
+    }
+
+    pub(super) fn start_study_if_due(&mut self, now: Time, out: &mut Vec<Effect>) {
+        let present = self.present_sites();
+        if !self.is_placed() || (present < self.quorum() && !self.is_study_over()) {
+            self.study.quorum_since = None;
+            return;
+        }
+        self.study.quorum_since.get_or_insert(now);
+        if present >= self.awaited_sites(now) {
+            self.start(now, out);
+        }
+    }
+}
