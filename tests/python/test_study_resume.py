@@ -10,7 +10,7 @@ from studies import Study, assert_identical, finish
 from workspace import requires
 
 TORCH = """
-import os, sys, torch, windlass.torch
+import os, sys, time, torch, windlass.torch
 torch.manual_seed(0)
 model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Dropout(0.2), torch.nn.Linear(8, 1))
 optimizer = torch.optim.Adam(model.parameters(), 0.05)
@@ -166,3 +166,27 @@ def test_a_restarted_combiner_reports_the_validation_of_its_open_round(study):
     finish(*sites, north.server, server)
     pooled = [site_script.accuracy(model, [0, 1]) for model in site_script.oracle([[0, 1]] * 2)]
     assert [e["metrics"]["accuracy"] for e in study.events("validated")] == pytest.approx(pooled, abs=1e-6)
+
+
+@requires("torch")
+def test_a_site_that_rejoins_after_the_last_round_keeps_its_position(study):
+    serve_script(study, TORCH, 2, "--quorum 1")
+    study.invite("watcher")
+    # This site delays the end of the study, by not returning from its validation of the final model.
+    waiting = """def validate(model, calls=[]):
+    calls.append(model)
+    while len(calls) == 3 and not os.path.exists("go"): time.sleep(0.05)
+    return 1, 1
+loader = windlass.torch.join(model, optimizer, validate=validate, loader="""
+    script = TORCH.replace("loader = windlass.torch.join(model, optimizer, ", waiting)
+    (study.workspace.path / "watch.py").write_text(script)
+    watcher = study.join("watcher", "--validate-only", "--", sys.executable, "watch.py", 4)
+    study.server.until(lambda: "watcher: joined" in study.server.output)
+    study.join("s0", *SITE, 4, env={"FAIL_AFTER": "1"}).finish(5)
+    site = study.join("s0", *SITE, 4)
+    study.server.until(lambda: study.server.output.count("s0: left") == 2)
+    (study.workspace.path / "go").touch()
+    finish(site, watcher, study.server)
+
+    study.serve("--rounds 3", is_new=False)
+    assert re.findall(r"epoch (\d):", study.join("s0", *SITE, 4).finish().stdout) == ["1"]

@@ -36,6 +36,11 @@ class Site(Updates):
                 hint="pass validate= to join(), or validation_data to a Keras fit()",
             )
 
+    def _resume(self) -> None:
+        # After the last round, the server names no step. Resuming at step 0 would erase the saved positions.
+        if not self._has_no_more_steps:
+            super()._resume()
+
     def _prepare(self) -> None:
         with self._unless_complete():
             super()._prepare()
