@@ -60,11 +60,14 @@ pub(crate) async fn serve(
     };
     let server = Server::listen(study, flags, &plan)?;
     let (downloaded, model) = (upstream.join(MODEL_FILE), flags.study.join(MODEL_FILE));
+    if !is_complete {
+        // The local server's result lacks a script's other tensors, and is never offered.
+        let _ = std::fs::remove_file(&model);
+        server.adopt(&plan)?;
+    }
+    server.announce();
     let training = async {
         if !is_complete {
-            // The local server's result lacks a script's other tensors, and is never offered.
-            let _ = std::fs::remove_file(&model);
-            server.adopt(&plan)?;
             combiner.train(&server, plan.clone(), &downloaded).await?;
             combiner.member.confirm().await;
         }

@@ -47,6 +47,7 @@ pub(super) struct Server {
     pub(super) directory: PathBuf,
     /// The address and the identity with which this machine observes the study.
     pub(super) observer: (String, Identity),
+    announcement: String,
     _discovery: RunDiscovery,
 }
 
@@ -102,6 +103,7 @@ pub(crate) async fn serve(
         retire_model(directory)?;
     }
     run_dir::write_whole(directory, PLAN_FILE, &plan.to_text())?;
+    server.announce();
     let initial = Some(directory.join(INITIAL_FILE)).filter(|file| file.exists());
     let description = initial.as_deref().map(Description::load).transpose()?.flatten().map(Arc::new);
     let training = async {
@@ -172,11 +174,24 @@ impl Server {
             if listen.ip().is_unspecified() { (Ipv4Addr::LOCALHOST, listen.port()).into() } else { listen };
         discovery::clear(&directory);
         let discovery = RunDiscovery::open(&directory, &local.to_string(), &identity)?;
-        remark(&format!("serving {} at {address}, on UDP and TCP port {}", plan.name, listen.port()));
+        let mut announcement =
+            format!("serving {} at {address}, on UDP and TCP port {}", plan.name, listen.port());
         if !has_members {
-            remark(&format!("invite sites with: windlass invite {} NAME...", shell::path(&directory)));
+            announcement +=
+                &format!("\ninvite sites with: windlass invite {} NAME...", shell::path(&directory));
         }
-        Ok(Self { gate, directory, observer: (local.to_string(), identity), _discovery: discovery })
+        Ok(Self {
+            gate,
+            directory,
+            observer: (local.to_string(), identity),
+            announcement,
+            _discovery: discovery,
+        })
+    }
+
+    /// Says that the study is being served. Scripts wait for this, so the directory must be up to date by then.
+    pub(super) fn announce(&self) {
+        self.announcement.lines().for_each(remark);
     }
 
     /// Takes the scale of the features from the sites, if the plan lacks it. Returns how many took part.
