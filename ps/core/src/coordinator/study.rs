@@ -50,6 +50,16 @@ impl Study {
 impl Coordinator {
     pub(super) fn roster_changed(&mut self, now: Time, sites: Vec<Site>, out: &mut Vec<Effect>) {
         out.push(Effect::Sites(sites.clone()));
+        // Revoking a site also closes its connection, and that news may arrive before the roster does.
+        for site in sites.iter().filter(|site| site.is_revoked && !self.study.is_revoked(site.worker)) {
+            if let Some(worker) = self.workers.get_mut(&site.worker).filter(|worker| worker.is_lost()) {
+                worker.why_lost = "it was revoked".into();
+                out.push(Effect::Membership {
+                    worker: site.worker,
+                    what: format!("offline: {}", worker.why_lost),
+                });
+            }
+        }
         self.study.sites = sites.into_iter().map(|site| (site.worker, site)).collect();
         let revoked = self.workers.iter().filter(|(id, w)| self.study.is_revoked(**id) && w.is_active());
         for id in Vec::from_iter(revoked.map(|(&id, _)| id)) {
