@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tokio::time::{Instant, sleep};
 use windlass_common::ids::ServerId;
 use windlass_transport::tunnel::{self, SCHEME, TunnelError};
 use windlass_transport::{
@@ -14,6 +15,8 @@ use crate::error::StudyError;
 const UDP_WAIT: Duration = Duration::from_secs(3);
 /// How long a connection through a tunnel may take.
 const TUNNEL_WAIT: Duration = Duration::from_secs(10);
+/// How long a check repeats a handshake that fails.
+const PROBE_RETRY_WINDOW: Duration = Duration::from_secs(3);
 const SERVER: Role = Role::Server(ServerId(0));
 
 /// How a site reaches its server.
@@ -120,7 +123,7 @@ pub async fn check_route(address: &str, identity: &Identity, via: Via) -> Vec<St
             .push(Stage { name: "UDP", result: reached.as_ref().map(|_| String::new()).ok_or_else(silent) });
     }
     if tries_tunnel {
-        let probed = tunnel::probe(address, identity).await;
+        let probed = probe_tunnel(address, identity).await;
         stages.extend(tunnel_stages(proxy, probed.clone().err()));
         if reached.is_none() && probed.is_ok() {
             reached = Some(open(format!("{SCHEME}{address}"), identity, TUNNEL_WAIT).await);
@@ -136,6 +139,19 @@ pub async fn check_route(address: &str, identity: &Identity, via: Via) -> Vec<St
     };
     stages.push(Stage { name: "identity", result });
     stages
+}
+
+/// A flooded server drops handshakes. A site then tries again, so the check does too.
+async fn probe_tunnel(address: &str, identity: &Identity) -> Result<(), TunnelError> {
+    let deadline = Instant::now() + PROBE_RETRY_WINDOW;
+    loop {
+        match tunnel::probe(address, identity).await {
+            Err(TunnelError::Tls(_) | TunnelError::WebSocket(_)) if Instant::now() < deadline => {
+                sleep(PROBE_RETRY_WINDOW / 10).await;
+            }
+            probed => return probed,
+        }
+    }
 }
 
 /// The stages of a tunnel up to the one that has failed.

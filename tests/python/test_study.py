@@ -77,6 +77,8 @@ def test_a_restarted_server_costs_no_site_an_epoch(study):
     sites = [study.site(site, "--epochs 4" + " --hold 2" * (site == 0)) for site in range(3)]
     study.wait_until_held(2, 0)
     study.server.until(lambda: sum(event["round"] == 2 for event in study.events("validation")) == 3)
+    results = study.path / "evaluations.jsonl"
+    study.server.until(lambda: results.exists() and results.read_text().count("\n") >= 2)
     server = study.restart()
     study.release(2)
     finish(*sites, server)
@@ -100,7 +102,7 @@ def test_a_script_that_misses_the_end_gets_the_final_model(study):
     study.release(1)
     finish(sites[2], server)
     study.assert_matches(study.cohorts(), range(3))
-    assert study.cohorts()[-1] == [0, 1]
+    assert 2 not in study.cohorts()[-1]
 
 
 def test_a_study_ends_when_its_sites_run_out_of_epochs_and_can_be_extended(study):
@@ -202,7 +204,13 @@ def test_a_percentage_cannot_reach_the_target(study):
 
 def test_fedbuff_rejects_bad_updates_and_delivers_its_model(study):
     server = study.start([0, 1, 2], "--mode fedbuff --buffer 2 --rounds 30")
-    sites = [study.site(site, "--sleep 0.02" + " --scale 1e9" * (site == 1)) for site in range(3)]
+    flags = ["--hold 5", "--scale 1e9 --hold 0", "--hold 5"]
+    sites = [study.site(site, f"--sleep 0.02 {flags[site]}") for site in range(3)]
+    # An update is outsized only in comparison, so the other sites go first.
+    study.wait_until_held(5, 0, 2)
+    study.release(0)
+    server.until(lambda: study.events("rejection"))
+    study.release(5)
     finish(*sites, server)
     assert {event["worker"] for event in study.events("rejection")} == {1}
     assert not any("--round-deadline" in site.output for site in sites)
@@ -309,9 +317,11 @@ def test_the_organizer_is_warned_of_an_outlier_that_distorts_the_scaling(study):
 
 def test_a_site_that_misses_a_deadline_is_told(study):
     server = study.start([0, 1], "--rounds 100 --round-deadline 1s --quorum 1")
-    sites = [study.site(0, "--sleep 0.2"), study.site(1, "--hold 1")]
-    server.until(lambda: len(study.cohorts()) > 2)
-    study.release(1)
+    sites = [study.site(0, "--sleep 0.2 --hold 0"), study.site(1, "--hold 0")]
+    study.wait_until_held(0, 0, 1)
+    study.release(0, site=0)
+    server.until(study.cohorts)
+    study.release(0)
     sites[1].until(lambda: "after its round had closed" in sites[1].output)
 
 

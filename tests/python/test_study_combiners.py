@@ -24,7 +24,7 @@ def test_two_combiners_match_the_oracle_and_a_flat_study(study):
 
 
 def test_a_study_continues_without_a_killed_combiner_whose_sites_wait_for_it(study):
-    server = study.serve(f"{study.describe()} --sites 2 --quorum 1 --rounds 4 --lease 3")
+    server = study.serve(f"{study.describe()} --sites 2 --quorum 1 --rounds 4")
     north, south = study.combiner("north", TREE[0]), study.combiner("south", TREE[1])
     sites = [study.site(site, "--hold 1" + " --hold 2" * (site == 2)) for site in range(6)]
     study.wait_until_held(1, *range(6))

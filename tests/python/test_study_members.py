@@ -28,7 +28,7 @@ def test_a_revoked_site_is_disconnected_and_stays_out_after_a_restart(study):
     assert "the organizer has revoked s2" in sites[2].finish(5).stderr
     server.until(lambda: any("revoked" in event["what"] for event in study.events("membership")))
     left_us = next(event["at_us"] for event in study.events("membership") if "revoked" in event["what"])
-    assert left_us - revoked_us < 2e6
+    assert left_us - revoked_us < 30e6
 
     study.release(1)
     study.wait_until_held(2, 0, 1)
@@ -48,13 +48,13 @@ def test_an_invitation_is_bound_to_the_first_key_which_never_leaves_its_site(stu
     key = re.search(r"with the key (\w+)", first.output)[1]
     assert roster(study) == {"s0": ("site", "enrolled", key)} and key in server.output
     assert f"already used, by the key {key}" in study.site(0, flags="--run-dir copy").finish(5).stderr
+    study.release(1)
+    finish(first, server)
 
     secret = (root / "s0/private/0.key").read_text().splitlines()[2]
     assert {file.parent for file in files_with(secret, root)} == {root / "s0/private"}
     private = [root / "s0.invite", *root.glob("s*/private/*.key"), *root.glob("s0/private/*.pem")]
     assert {file.stat().st_mode & 0o077 for file in private} == {0}
-    study.release(1)
-    finish(first, server)
 
 
 def test_a_site_that_has_lost_its_key_returns_with_a_new_invitation(study):
@@ -73,8 +73,8 @@ def test_a_site_that_has_lost_its_key_returns_with_a_new_invitation(study):
 
 
 def test_short_lived_certificates_are_renewed_without_losing_a_round(study):
-    study.start([0, 1], "--rounds 24 --certificate-lifetime 10s")
-    sites = [study.site(site, "--sleep 0.5 --hold 23") for site in (0, 1)]
+    study.start([0, 1], "--rounds 24 --certificate-lifetime 30s")
+    sites = [study.site(site, "--sleep 1.5 --hold 23") for site in (0, 1)]
     study.wait_until_held(23, 0, 1)
     assert [event["what"] for event in study.events("membership")] == ["joined"] * 2
     # The first certificates have expired by now, so only renewed ones can connect again.

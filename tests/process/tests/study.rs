@@ -329,7 +329,7 @@ async fn idle_quic(server: SocketAddr, tasks: &mut JoinSet<()>) {
     let endpoint = Endpoint::client(&stranger.issue(Role::Observer).unwrap(), &Limits::default()).unwrap();
     for _ in 0..IDLE_CONNECTIONS {
         let endpoint = endpoint.clone();
-        tasks.spawn(async move { drop(endpoint.connect(address, SERVER, WITHIN).await) });
+        tasks.spawn(async move { drop(endpoint.connect(address, SERVER, 10 * WITHIN).await) });
         sleep(Duration::from_millis(1)).await;
     }
 }
