@@ -50,3 +50,21 @@ fn averaging_names_the_flag_that_rules_it_out() {
     check("--replicas", |plan| (plan.cluster.servers, plan.cluster.replicas) = (2, 1));
     check("--pull-codec", |plan| plan.codecs.pull = "int4".parse().unwrap());
 }
+
+#[test]
+fn encoded_columns_require_format_5_and_must_be_consistent() {
+    let parse = |format, boolean: &str, categories: &[&str]| {
+        let mut plan = Plan { format, ..Plan::parse(FORMAT_3).unwrap() };
+        let schema = &mut plan.data.schema;
+        schema.features = vec!["color".into(), "member".into()];
+        schema.booleans.insert(boolean.into());
+        schema.categories.insert("color".into(), categories.iter().map(|&name| name.into()).collect());
+        Plan::parse(&plan.to_text()).map(|parsed| assert_eq!(parsed, plan)).map_err(|error| error.to_string())
+    };
+    parse(5, "member", &["", "red"]).unwrap();
+    assert!(parse(4, "member", &["red"]).unwrap_err().contains("requires format 5"));
+    assert!(parse(5, "member", &[]).unwrap_err().contains("each category once"));
+    assert!(parse(5, "member", &["red", "red"]).unwrap_err().contains("each category once"));
+    assert!(parse(5, "color", &["red"]).unwrap_err().contains("only one type"));
+    assert!(parse(5, "absent", &["red"]).unwrap_err().contains("one of the features"));
+}

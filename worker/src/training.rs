@@ -322,6 +322,9 @@ fn prepare(
         );
         return Err(reason).or_exit(Exit::Input);
     }
+    for warning in data.train.warnings().iter().chain(data.test.warnings()) {
+        tracing::warn!("{warning}");
+    }
     let validator = plan.study.map(|_| Validator::new(plan, data.test.clone()));
     let data = data::owned(plan, data, worker).or_exit(Exit::Input)?;
     Ok(Prepared { model, data, validator })

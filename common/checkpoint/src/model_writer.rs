@@ -1,6 +1,6 @@
 //! Writes a model as one plain safetensors file, from pieces that come in any order.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -129,15 +129,24 @@ fn opened<'a>(file: &'a mut Option<TemporaryFile>, path: &Path) -> io::Result<&'
     }
 }
 
-/// The classes in the order of the outputs and the features in that of the inputs, as JSON. They form one entry,
+/// The classes, the feature columns and their encoding, as JSON. They form one entry,
 /// since several would be written in the order of a hash map, and equal models must give equal files.
 fn names(schema: &Schema) -> Option<HashMap<String, String>> {
     #[derive(Serialize)]
     struct Names<'a> {
         classes: &'a [String],
         features: &'a [String],
+        #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+        booleans: &'a BTreeSet<String>,
+        #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+        categories: &'a BTreeMap<String, Vec<String>>,
+        #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+        missing: BTreeMap<String, f32>,
     }
-    let Schema { classes, features, .. } = schema;
-    let names = serde_json::to_string(&Names { classes, features }).expect("names are text");
+    let Schema { classes, features, booleans, categories, missing, .. } = schema;
+    let fill_values = schema.input_columns().into_iter().zip(missing.iter().flatten().copied());
+    let missing = fill_values.filter(|(column, _)| !categories.contains_key(column)).collect();
+    let names = serde_json::to_string(&Names { classes, features, booleans, categories, missing })
+        .expect("names are text");
     (!classes.is_empty()).then(|| HashMap::from([(NAMES.to_owned(), names)]))
 }

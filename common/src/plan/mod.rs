@@ -45,7 +45,7 @@ use crate::placement::{Placement, PlacementError};
 use crate::schedule::Schedule;
 
 /// The version of the plan's text.
-pub const FORMAT: u32 = 4;
+pub const FORMAT: u32 = 5;
 /// The oldest version that is read. A plan keeps its version: one without a schema has none, and its data are
 /// read as they were when it was made.
 pub const FORMAT_MIN: u32 = 2;
@@ -404,6 +404,11 @@ impl Plan {
         if format < 4 && plan.training.share.is_some() {
             return Err(PlanError::Text(format!(
                 "a strategy requires format 4, but the plan has format {format}"
+            )));
+        }
+        if format < 5 && plan.data.schema.has_encoded_columns() {
+            return Err(PlanError::Text(format!(
+                "a boolean or categorical column requires format 5, but the plan has format {format}"
             )));
         }
         plan.check()?;

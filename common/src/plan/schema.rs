@@ -1,5 +1,8 @@
 //! Names the classes and features of a run, and says how features are scaled.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::iter::repeat_n;
+
 use serde::{Deserialize, Serialize};
 
 use super::{OWN_MODEL, Plan, PlanError};
@@ -14,13 +17,20 @@ pub struct Schema {
     /// The columns with features, in the order of the model's inputs; empty for data without columns.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub features: Vec<String>,
+    /// The feature columns that hold true and false, which become 1 and 0.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub booleans: BTreeSet<String>,
+    /// The categories of each one-hot encoded feature column. Such a column becomes one input per category, in
+    /// this order. Any other value becomes all zeros.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub categories: BTreeMap<String, Vec<String>>,
     /// Columns that are left out. A file need not have them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub dropped: Vec<String>,
     /// How numbers are written in files that do not show it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub decimal: Option<Decimal>,
-    /// What missing features are taken for, one value for each feature; none for a mean that is still to be
+    /// What missing features are taken for, one value for each input; none for a mean that is still to be
     /// taken from the training data. `None`: no feature may be missing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub missing: Option<Vec<f32>>,
@@ -91,11 +101,35 @@ impl Schema {
         *self == Self::default()
     }
 
+    /// Whether any feature column is boolean or categorical.
+    pub fn has_encoded_columns(&self) -> bool {
+        !self.booleans.is_empty() || !self.categories.is_empty()
+    }
+
+    /// The number of model inputs that a feature column becomes.
+    pub fn width(&self, column: &str) -> usize {
+        self.categories.get(column).map_or(1, Vec::len)
+    }
+
+    /// The column that each input of the model comes from.
+    pub fn input_columns(&self) -> Vec<String> {
+        self.features.iter().flat_map(|column| repeat_n(column.clone(), self.width(column))).collect()
+    }
+
+    /// The indices of the inputs that come from boolean and categorical columns.
+    pub fn indicators(&self) -> Vec<usize> {
+        let is_encoded = |column| self.booleans.contains(column) || self.categories.contains_key(column);
+        let inputs = self.features.iter().flat_map(|column| repeat_n(is_encoded(column), self.width(column)));
+        inputs.enumerate().filter_map(|(input, is_indicator)| is_indicator.then_some(input)).collect()
+    }
+
     /// Takes the scale from the examples of all owners: for each owner their number, and for each feature the sum
     /// of its distances to the mean so far and that of their squares. Without any examples it stays as it is.
     pub fn pool(&mut self, owners: impl IntoIterator<Item = (u64, Vec<f64>, Vec<f64>)>) {
         self.to_be_pooled = false;
-        let Some(Scale { means, deviations }) = &mut self.scale else { return };
+        let indicators = self.indicators();
+        let Some(scale) = &mut self.scale else { return };
+        let Scale { means, deviations } = scale;
         let (mut all, mut totals) = (0.0, vec![(0.0, 0.0); means.len()]);
         for (examples, sums, squares) in owners {
             if sums.len() == means.len() && squares.len() == means.len() {
@@ -113,6 +147,7 @@ impl Schema {
             *mean = (f64::from(*mean) + shift) as f32;
             *deviation = libm::sqrt((squares / all - shift * shift).max(0.0)) as f32;
         }
+        scale.exempt(&indicators);
     }
 
     /// Makes trained values those of a result, which takes features as they are. `values` holds all variables
@@ -132,11 +167,35 @@ impl Schema {
         }
     }
 
+    fn check_encodings(&self) -> Result<(), PlanError> {
+        for (column, categories) in &self.categories {
+            if categories.is_empty() || BTreeSet::from_iter(categories).len() < categories.len() {
+                return PlanError::range(
+                    "--categories",
+                    format!("{column:?} with {categories:?}"),
+                    "list each category once",
+                );
+            }
+        }
+        // The features are empty until the data has been read.
+        let mut features = BTreeSet::from_iter(&self.features);
+        match self.booleans.iter().chain(self.categories.keys()).find(|column| !features.remove(column)) {
+            Some(column) if !self.features.is_empty() => PlanError::range(
+                "a boolean or categorical column",
+                format!("{column:?}"),
+                "name one of the features, and give it only one type",
+            ),
+            _ => Ok(()),
+        }
+    }
+
     pub(super) fn check(&self) -> Result<(), PlanError> {
+        self.check_encodings()?;
+        let inputs: usize = self.features.iter().map(|column| self.width(column)).sum();
         let missing = self.missing.as_deref().unwrap_or_default();
-        if !missing.is_empty() && missing.len() != self.features.len() {
+        if !missing.is_empty() && missing.len() != inputs {
             let found = missing.len().to_string();
-            let possible = format!("specify one for each of the {} features", self.features.len());
+            let possible = format!("specify one for each of the {inputs} features");
             return Err(PlanError::Range {
                 flag: "the number of fill values for missing features",
                 found,
@@ -147,9 +206,7 @@ impl Schema {
         let refused = |found: String, possible: &str| {
             Err(PlanError::Range { flag: "the feature scale", found, possible: possible.into() })
         };
-        if means.len() != deviations.len()
-            || (!self.features.is_empty() && means.len() != self.features.len())
-        {
+        if means.len() != deviations.len() || (!self.features.is_empty() && means.len() != inputs) {
             return refused(
                 format!("a list of {} means", means.len()),
                 "specify one mean and one standard deviation per feature",
@@ -169,6 +226,13 @@ impl Schema {
 }
 
 impl Scale {
+    /// Leaves these inputs unscaled.
+    pub fn exempt(&mut self, inputs: &[usize]) {
+        for &input in inputs {
+            (self.means[input], self.deviations[input]) = (0.0, 1.0);
+        }
+    }
+
     /// What each feature is multiplied by after its mean has been subtracted.
     fn factors(&self) -> impl Iterator<Item = f32> {
         self.deviations.iter().map(|&deviation| if deviation > 0.0 { 1.0 / deviation } else { 0.0 })

@@ -90,7 +90,7 @@ pub async fn pool_sites<T>(
         let timeout = Instant::now() + Duration::from_secs(plan.cluster.join_deadline_s);
         deadline = (usable.len() >= quorum).then(|| deadline.unwrap_or(timeout));
         if deadline.is_some_and(|deadline| usable.len() >= size.awaited || Instant::now() >= deadline) {
-            outliers(&plan.data.schema.features, &usable).iter().for_each(|warning| notify(warning));
+            outliers(&plan.data.schema.input_columns(), &usable).iter().for_each(|warning| notify(warning));
             break Vec::from_iter(usable.into_iter().map(|(_, moments)| moments.clone()));
         }
         let absent = members.iter().copied().filter(|site| moments_of(site).is_none());

@@ -103,6 +103,13 @@ pub(super) fn places(
     }
     let found = distinct(found.into_iter());
     let Some(wanted) = role.wanted.filter(|_| of_plan) else {
+        if let Some(column) = columns.schema.categories.keys().find(|column| !found.contains(column)) {
+            return Err(DataError::NotAFeature {
+                file: file.to_owned(),
+                column: quote(column),
+                found: some(&found),
+            });
+        }
         features.iter().enumerate().for_each(|(feature, &place)| places[place] = Column::Feature(feature));
         return Ok((places, found));
     };

@@ -114,6 +114,20 @@ pub enum DataError {
         "{} is a workbook or an archive, not a text file; hint: save the table as CSV, or unpack the archive", file.display()
     )]
     Workbook { file: PathBuf },
+    #[error(
+        "{} holds Parquet data, but built-in models read only CSV and IDX; hint: convert it in Python with \
+         `pandas.read_parquet({path:?}).to_csv(\"data.csv\", index=False)`", path.display()
+    )]
+    Parquet { path: PathBuf },
+    #[error("{} line {line}, column {column}: {found:?} is not a boolean; hint: use true, false, 1 or 0", file.display())]
+    Boolean { file: PathBuf, line: u64, column: String, found: String },
+    #[error("`--categories` names {column}, but the feature columns of {} are {found}", file.display())]
+    NotAFeature { file: PathBuf, column: String, found: String },
+    #[error(
+        "{}, column {column}: no row has a known category; hint: spell the values as in `--categories` or the \
+         model's plan.toml, with the same letter case", file.display()
+    )]
+    NoKnownCategory { file: PathBuf, column: String },
     #[error("{} is not a CSV file: {reason}", file.display())]
     Csv { file: PathBuf, reason: String },
     #[error("{} has 1 example, but at least 2 are needed to hold out a test set", file.display())]

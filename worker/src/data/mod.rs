@@ -4,15 +4,18 @@
 pub mod built_in;
 mod columns;
 mod early;
+mod encoding;
 mod error;
 mod evaluate;
 mod gathered;
 mod header;
 mod idx;
+mod inference;
 mod numbers;
 mod owned;
 pub mod partition;
 mod planned;
+mod rows;
 mod scaling;
 mod source;
 mod split;
@@ -31,10 +34,11 @@ pub(crate) use early::{Early, load_begun};
 pub use error::DataError;
 pub use evaluate::{check_fit, score};
 pub use gathered::Gathered;
+pub use inference::{ColumnKind, InferredColumn};
 pub use owned::Owned;
 pub use partition::{FeatureNoise, deal_iid};
 pub(crate) use planned::moments;
-pub use planned::{dealt, load_for, owned, test_examples, unlabelled};
+pub use planned::{dealt, infer_columns, load_for, owned, test_examples, unlabelled};
 pub use scaling::Scaling;
 pub use stream::ExampleStream;
 
@@ -89,6 +93,7 @@ pub struct Dataset {
     feature_count: usize,
     classes: usize,
     groups: Option<Groups>,
+    warnings: Vec<String>,
 }
 
 impl Dataset {
@@ -105,7 +110,7 @@ impl Dataset {
             "labels are below the number of classes"
         );
         let feature_count = features.len() / labels.len();
-        Self { features, labels, feature_count, classes, groups: None }
+        Self { features, labels, feature_count, classes, groups: None, warnings: Vec::new() }
     }
 
     /// The same examples with these groups.
@@ -123,6 +128,11 @@ impl Dataset {
     /// The owner of each example, if a column that names it was loaded. Test examples have none.
     pub fn groups(&self) -> Option<&Groups> {
         self.groups.as_ref()
+    }
+
+    /// Warnings about unknown categories in the file. They quote it, so they must stay on this node.
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
     }
 
     /// Number of examples.
@@ -225,7 +235,7 @@ pub struct Data {
 pub struct Names {
     /// The name of each class. Those of IDX files are numbers.
     pub classes: Vec<String>,
-    /// The column of each feature; empty for IDX files.
+    /// The feature columns; empty for IDX files.
     pub features: Vec<String>,
     /// What missing features are taken for; empty if none is missing.
     pub missing: Vec<f32>,
@@ -278,6 +288,11 @@ pub fn load_with_columns(
     )
 }
 
+/// Whether the path is a single file or a directory with `train.csv`, as opposed to IDX data.
+pub fn is_table(path: &Path) -> bool {
+    path.is_file() || matches!(table::find(path, "train"), Ok(Some(_)))
+}
+
 /// What the columns of CSV files are.
 #[derive(Clone, Copy, Debug)]
 struct Columns<'a> {
@@ -308,10 +323,18 @@ fn load_by(path: &Path, columns: Columns<'_>) -> Result<Data, DataError> {
             (Some(train), Some(test)) => table::load_pair(&train, &test, columns)?,
             (Some(_), None) => return Err(DataError::missing("test.csv", path)),
             (None, Some(_)) => return Err(DataError::missing("train.csv", path)),
-            (None, None) => return Err(DataError::NothingFound { folder: path.to_owned() }),
+            (None, None) => return Err(nothing_found(path)),
         }
     };
     Ok(Data { train, test, source: path.to_owned(), names })
+}
+
+fn nothing_found(directory: &Path) -> DataError {
+    let path = directory.to_owned();
+    match idx::names(directory).is_ok_and(|names| names.iter().any(|name| name.ends_with(".parquet"))) {
+        true => DataError::Parquet { path },
+        false => DataError::NothingFound { folder: path },
+    }
 }
 
 #[cfg(test)]

@@ -19,6 +19,8 @@ const MISSING: [&str; 9] = ["na", "n/a", "#n/a", "nan", "null", "none", "-", "?"
 pub(super) enum Unread {
     /// It holds none that is finite.
     NoNumber,
+    /// It is in a boolean column, and is neither true nor false.
+    NoBoolean,
     /// It is empty, or says that there is no value.
     Missing,
     /// It shows that numbers are written the other way. The cells before it allowed both.
@@ -79,7 +81,7 @@ impl Numbers {
     }
 
     fn read_any(&mut self, text: &str, line: u64) -> Result<f32, Unread> {
-        if text.is_empty() || MISSING.iter().any(|word| text.eq_ignore_ascii_case(word)) {
+        if is_missing(text) {
             return Err(Unread::Missing);
         }
         let plain = plain(text);
@@ -112,6 +114,11 @@ impl Numbers {
         }
         Ok(value)
     }
+}
+
+/// Whether a cell is empty or marks a missing value.
+pub(super) fn is_missing(text: &str) -> bool {
+    text.is_empty() || MISSING.iter().any(|word| text.eq_ignore_ascii_case(word))
 }
 
 /// What the separators of a number say of how it is written.

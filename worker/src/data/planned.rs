@@ -6,6 +6,7 @@ use windlass_common::ids::WorkerId;
 use windlass_common::plan::{Partition, Plan};
 use windlass_common::wire::Moments;
 
+use super::inference::{InferredColumn, infer};
 use super::partition::{DealError, Dealt, deal, hold_out};
 use super::{Columns, Data, DataError, Dataset, Owned, idx, load_by, table};
 
@@ -31,13 +32,30 @@ pub fn load_for(plan: &Plan, path: &Path) -> Result<Data, DataError> {
     hold_out_for(load_by(path, Columns::of(plan))?, plan.data.validation)
 }
 
+/// Infers the types of the feature columns from a CSV file, or from `train.csv` in a directory. Columns for which
+/// the plan lists categories are omitted.
+///
+/// # Errors
+/// If the file is malformed, or lacks a column that the plan names.
+pub fn infer_columns(plan: &Plan, path: &Path) -> Result<Vec<InferredColumn>, DataError> {
+    let train = if path.is_dir() { table::find(path, "train")? } else { None };
+    infer(train.as_deref().unwrap_or(path), Columns::of(plan))
+}
+
 /// The sums over an owner's training examples by which the scale of all owners' features is found.
 ///
 /// # Errors
 /// Those of [`load_for`].
 pub(crate) fn moments(plan: &Plan, path: &Path) -> Result<Moments, DataError> {
     let means = plan.data.schema.scale.as_ref().map_or(&[][..], |scale| &scale.means);
-    Ok(load_for(plan, path)?.train.moments(means))
+    let mut moments = load_for(plan, path)?.train.moments(means);
+    // Indicators are not scaled, and their sums would reveal how often each category occurs at this site.
+    for input in plan.data.schema.indicators() {
+        if let (Some(sum), Some(square)) = (moments.sums.get_mut(input), moments.squares.get_mut(input)) {
+            (*sum, *square) = (0.0, 0.0);
+        }
+    }
+    Ok(moments)
 }
 
 /// Loads examples to score a model on whose plan names its classes: all of one CSV file, or the test examples

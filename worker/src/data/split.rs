@@ -81,7 +81,8 @@ impl Data {
         let (held, rest) = hold_out(found as u32, examples as usize);
         let mut test = self.train.subset(&held);
         test.groups = None;
-        Ok(Self { train: self.train.subset(&rest), test, ..self })
+        let train = Dataset { warnings: self.train.warnings.clone(), ..self.train.subset(&rest) };
+        Ok(Self { train, test, ..self })
     }
 }
 

@@ -2,15 +2,16 @@
 
 use std::path::{Path, PathBuf};
 
-use csv::ByteRecord;
 use windlass_common::plan::{Decimal, Schema};
 
 use super::columns::{Column, Role, Wanted, places, some};
-use super::header::{Header, Index, is_blank, reader};
+use super::encoding::Encoder;
+use super::header::{Header, Index};
 use super::numbers::{Numbers, Unread};
+use super::rows::for_each_row;
 use super::source::Source;
 use super::split::hold_out;
-use super::text::{Text, decode, read_error};
+use super::text::{Text, decode};
 use super::words::{Refused, Word, Words};
 use super::{
     BYTES_MAX, CLASSES_MAX, Columns, DataError, Dataset, EXAMPLES_MAX, FEATURES_MAX, Features, GROUPS_MAX,
@@ -59,7 +60,7 @@ pub(super) fn load_one(file: &Path, columns: Columns<'_>) -> Result<(Dataset, Da
     let (held, rest) = hold_out(examples as u32, (examples / HOLD_OUT).max(1));
     let mut test = whole.subset(&held);
     test.groups = None;
-    Ok((whole.subset(&rest), test, names))
+    Ok((Dataset { warnings: whole.warnings.clone(), ..whole.subset(&rest) }, test, names))
 }
 
 /// Loads all examples of one file, whose classes and features a schema names.
@@ -75,7 +76,8 @@ pub(super) fn load_features(file: &Path, columns: Columns<'_>) -> Result<Dataset
     let role = Role { has_owners: false, has_labels: false, wanted: Some(wanted) };
     let mut table = Table::open(file, columns, role)?;
     table.fill(wanted.missing);
-    Ok(Dataset::new(Features::Floats(table.values), table.labels.of_row, wanted.classes.len()))
+    let dataset = Dataset::new(Features::Floats(table.values), table.labels.of_row, wanted.classes.len());
+    Ok(Dataset { warnings: table.warnings, ..dataset })
 }
 
 /// One CSV file.
@@ -84,6 +86,9 @@ struct Table {
     file: PathBuf,
     /// Names of the columns with features.
     columns: Vec<String>,
+    /// The number of inputs per row, after one-hot encoding.
+    width: usize,
+    warnings: Vec<String>,
     /// The features, row by row.
     values: Vec<f32>,
     labels: Words,
@@ -140,33 +145,27 @@ impl Table {
         let mut text = Text::open(file, source)?;
         let first = role.wanted.and_then(|wanted| wanted.features.first()).filter(|_| !role.has_labels);
         let sought = first.map_or(columns.label, String::as_str);
-        let Header { separator, above, names } = Header::find(&mut text, sought)?;
-        let (places, features) = places(file, &names, columns, role)?;
+        let header = Header::find(&mut text, sought)?;
+        let (places, features) = places(file, &header.names, columns, role)?;
+        let width = features.iter().map(|column| columns.schema.width(column)).sum();
         let mut table = Self {
             file: file.to_owned(),
-            columns: features,
+            columns: features.clone(),
+            width,
+            warnings: vec![],
             values: vec![],
             labels: Words::default(),
             groups: columns.group.filter(|_| role.has_owners).map(|name| (name.to_owned(), Words::default())),
             decimal: None,
         };
         let too_many = |what, found, limit| DataError::TooMany { file: file.to_owned(), what, found, limit };
-        let width = table.columns.len();
         if width as u64 > FEATURES_MAX {
             return Err(too_many("columns", width as u64, FEATURES_MAX).into());
         }
 
-        let named = names.iter().filter(|name| !name.is_empty()).count();
+        let mut encoders = Encoder::for_columns(&features, columns.schema);
         let mut numbers = Numbers::new(decimal);
-        let mut reader = reader(text.into_reader(), separator);
-        let mut row = ByteRecord::new();
-        let mut rows = 0;
-        while reader.read_byte_record(&mut row).map_err(|error| csv_error(file, error))? {
-            rows += 1;
-            if rows <= above + 1 || is_blank(&row) {
-                continue;
-            }
-            let line = first_line(&row, reader.position().line());
+        for_each_row::<Stop>(file, text, &header, &places, |row, line| {
             let examples = table.labels.of_row.len() as u64 + 1;
             if examples > EXAMPLES_MAX {
                 return Err(too_many("examples", examples, EXAMPLES_MAX).into());
@@ -174,50 +173,35 @@ impl Table {
             if examples * width as u64 * 4 > BYTES_MAX {
                 return Err(DataError::TooLarge { file: file.to_owned() }.into());
             }
-            if has_open_quote(&row, separator, named) {
-                return Err(DataError::OpenQuote { file: file.to_owned(), line }.into());
-            }
             let start = table.values.len();
             table.values.resize(start + width, 0.0);
-            let mut read = 0;
-            for (place, cell) in row.iter().enumerate() {
-                match places.get(place) {
-                    Some(Column::Feature(feature)) => {
-                        let value = match numbers.read(cell, line) {
-                            Err(Unread::Missing) if columns.schema.missing.is_some() => Ok(f32::NAN),
-                            value => value,
-                        };
-                        let value =
-                            value.map_err(|unread| not_read(file, unread, line, &names[place], cell))?;
-                        table.values[start + feature] = value;
-                    }
-                    Some(Column::Label) => table.add_label(cell, line)?,
-                    Some(Column::Group) => table.add_group(cell, line)?,
-                    // What has no name is empty, as behind the comma at the end of a line.
-                    None | Some(Column::Unread) if names.get(place).is_none_or(|name| name.is_empty()) => {
-                        if !cell.trim_ascii().is_empty() {
-                            return Err(unequal(file, line, row.len(), &names).into());
-                        }
-                        continue;
-                    }
-                    _ => {}
+            for ((cell, place), name) in row.iter().zip(&places).zip(&header.names) {
+                match *place {
+                    Column::Feature(feature) => encoders[feature]
+                        .encode(cell, line, &mut numbers, &mut table.values[start..])
+                        .map_err(|unread| not_read(file, unread, line, name, cell))?,
+                    Column::Label => table.add_label(cell, line)?,
+                    Column::Group => table.add_group(cell, line)?,
+                    Column::Dropped | Column::Unread => {}
                 }
-                read += 1;
-            }
-            if read < named {
-                return Err(unequal(file, line, row.len(), &names).into());
             }
             if !role.has_labels {
                 table.labels.of_row.push(0);
             }
-        }
-        if table.labels.of_row.is_empty() {
+            Ok(())
+        })?;
+        let rows = table.labels.of_row.len();
+        if rows == 0 {
             return Err(DataError::Empty { file: file.to_owned(), what: "examples" }.into());
         }
+        if role.has_owners {
+            encoders.iter().try_for_each(|encoder| encoder.check_any_known(file, rows))?;
+        }
+        table.warnings = encoders.iter().filter_map(|encoder| encoder.warning(file, rows)).collect();
         table.decimal = numbers.decided();
         let is_known =
             columns.schema.decimal.is_some() || role.wanted.is_some_and(|wanted| wanted.decimal.is_some());
-        if let Some(seen) = numbers.undecided(separator).filter(|_| !is_known) {
+        if let Some(seen) = numbers.undecided(header.separator).filter(|_| !is_known) {
             let (line, found) = (seen.line, quote(&seen.text));
             return Err(DataError::Undecided { file: file.to_owned(), line, found }.into());
         }
@@ -264,7 +248,7 @@ impl Table {
 
     /// The mean of each feature over the examples that have it.
     fn means(&self) -> Vec<f32> {
-        let mut sums = vec![(0.0_f64, 0_u32); self.columns.len()];
+        let mut sums = vec![(0.0_f64, 0_u32); self.width];
         for example in self.values.chunks_exact(sums.len()) {
             for ((sum, count), value) in sums.iter_mut().zip(example).filter(|(_, value)| !value.is_nan()) {
                 *sum += f64::from(*value);
@@ -277,7 +261,7 @@ impl Table {
     /// Puts the value of its feature where one is missing.
     fn fill(&mut self, means: &[f32]) {
         for (place, value) in self.values.iter_mut().enumerate().filter(|(_, value)| value.is_nan()) {
-            *value = means[place % self.columns.len()];
+            *value = means[place % self.width];
         }
     }
 
@@ -299,6 +283,7 @@ impl Table {
         let labels = self.labels.of_row.iter().map(|&label| class_of[label as usize]).collect();
         self.fill(wanted.missing);
         let dataset = Dataset::new(Features::Floats(self.values), labels, wanted.classes.len());
+        let dataset = Dataset { warnings: self.warnings, ..dataset };
         let Some((column, words)) = self.groups else { return Ok(dataset) };
         let ranks = words.ranks();
         let group_of: Vec<u32> = words.distinct.iter().map(|word| ranks[word.text.as_str()]).collect();
@@ -310,37 +295,12 @@ impl Table {
     }
 }
 
-/// Whether a quote has taken in the rows after it, up to the end of the file or another stray quote. A cell may have
-/// line breaks, but not together with the separators of a whole row.
-fn has_open_quote(row: &ByteRecord, separator: u8, columns: usize) -> bool {
-    let holds_a_row =
-        |cell: &[u8]| cell.contains(&b'\n') && cell.split(|&byte| byte == separator).count() >= columns;
-    let cells = row.as_slice();
-    cells.contains(&b'\n') && (cells.ends_with(b"\n") || row.len() < columns || row.iter().any(holds_a_row))
-}
-
-/// The line on which a row begins, after it has been read. Lines are counted up to the end of the row.
-fn first_line(row: &ByteRecord, next_line: u64) -> u64 {
-    let cells = row.as_slice();
-    // A quote that is never closed takes the end of the last line with it.
-    let is_open = cells.ends_with(b"\n");
-    let inside = if cells.contains(&b'\n') { cells.iter().filter(|&&byte| byte == b'\n').count() } else { 0 };
-    next_line.saturating_sub(inside as u64 + u64::from(!is_open))
-}
-
-fn unequal(file: &Path, line: u64, found: usize, names: &[String]) -> DataError {
-    let expected = names.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1);
-    DataError::Csv {
-        file: file.to_owned(),
-        reason: format!("line {line} has {found} cells, but the header has {expected}"),
-    }
-}
-
 fn not_read(file: &Path, unread: Unread, line: u64, column: &str, cell: &[u8]) -> Stop {
     let (file, column, found) = (file.to_owned(), quote(column), quote(&decode(cell)));
     Stop::Error(match unread {
         Unread::OtherWay => return Stop::OtherWay,
         Unread::NoNumber => DataError::Cell { file, line, column, found },
+        Unread::NoBoolean => DataError::Boolean { file, line, column, found },
         Unread::Missing => DataError::NoValue { file, line, column },
         Unread::Contradicts(seen) => {
             let (other, other_line) = (quote(&seen.text), seen.line);
@@ -354,13 +314,6 @@ pub(super) fn quote(text: &str) -> String {
     let plain = |c: char| if c.is_control() { char::REPLACEMENT_CHARACTER } else { c };
     let beginning: String = text.chars().take(QUOTE_MAX).map(plain).collect();
     if text.chars().nth(QUOTE_MAX).is_some() { beginning + "..." } else { beginning }
-}
-
-fn csv_error(file: &Path, error: csv::Error) -> DataError {
-    match error.into_kind() {
-        csv::ErrorKind::Io(source) => read_error(file, source),
-        kind => DataError::Csv { file: file.to_owned(), reason: format!("{kind:?}") },
-    }
 }
 
 #[cfg(test)]

@@ -32,6 +32,10 @@ impl<'a> Text<'a> {
         if start.starts_with(b"PK\x03\x04") || start.starts_with(b"\xd0\xcf\x11\xe0") {
             return Err(DataError::Workbook { file: file.to_owned() });
         }
+        // The byte after the magic number distinguishes Parquet from a CSV column named PAR1.
+        if start.starts_with(b"PAR1\x15") {
+            return Err(DataError::Parquet { path: file.to_owned() });
+        }
         let utf_16 = utf_16(&start);
         let whole = Cursor::new(start).chain(reader);
         let reader: Box<dyn Read + 'a> = match utf_16 {

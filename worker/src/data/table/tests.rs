@@ -8,6 +8,8 @@ use proptest::prelude::*;
 static NONE: Schema = Schema {
     classes: Vec::new(),
     features: Vec::new(),
+    booleans: std::collections::BTreeSet::new(),
+    categories: std::collections::BTreeMap::new(),
     dropped: Vec::new(),
     decimal: None,
     missing: None,

@@ -1,0 +1,118 @@
+//! Encodes the cells of a feature column as model inputs.
+
+use std::collections::HashMap;
+use std::path::Path;
+
+use windlass_common::plan::Schema;
+
+use super::DataError;
+use super::numbers::{Numbers, Unread, is_missing};
+use super::table::quote;
+use super::text::decode;
+
+/// The encoder of one feature column.
+#[derive(Debug)]
+pub(super) struct Encoder<'a> {
+    column: &'a str,
+    /// The index of the column's first input.
+    offset: usize,
+    encoding: Encoding<'a>,
+    allows_missing: bool,
+    unknown: Option<Unknown>,
+}
+
+#[derive(Debug)]
+enum Encoding<'a> {
+    Number,
+    Boolean,
+    /// The index of each category.
+    OneHot(HashMap<&'a str, usize>),
+}
+
+/// The cells that match no category: how many there are, and the first one.
+#[derive(Debug)]
+struct Unknown {
+    rows: usize,
+    line: u64,
+    text: String,
+}
+
+impl<'a> Encoder<'a> {
+    /// One encoder for each of these columns, in the order of the model's inputs.
+    pub(super) fn for_columns(columns: &'a [String], schema: &'a Schema) -> Vec<Self> {
+        let mut next = 0;
+        let encoder = |column: &'a String| {
+            let encoding = match schema.categories.get(column) {
+                Some(categories) => {
+                    Encoding::OneHot(categories.iter().map(String::as_str).zip(0..).collect())
+                }
+                None if schema.booleans.contains(column) => Encoding::Boolean,
+                None => Encoding::Number,
+            };
+            let offset = next;
+            next += schema.width(column);
+            Self { column, offset, encoding, allows_missing: schema.missing.is_some(), unknown: None }
+        };
+        columns.iter().map(encoder).collect()
+    }
+
+    /// Writes a cell to the zero-initialized `inputs` of its row. A missing value becomes NaN, if it is allowed.
+    #[inline]
+    pub(super) fn encode(
+        &mut self,
+        cell: &[u8],
+        line: u64,
+        numbers: &mut Numbers,
+        inputs: &mut [f32],
+    ) -> Result<(), Unread> {
+        let value = match &self.encoding {
+            Encoding::Number => numbers.read(cell, line),
+            Encoding::Boolean => match decode(cell) {
+                text if is_missing(&text) => Err(Unread::Missing),
+                text => parse_boolean(&text).map(f32::from).ok_or(Unread::NoBoolean),
+            },
+            Encoding::OneHot(categories) => {
+                let text = decode(cell);
+                match categories.get(&*text) {
+                    Some(index) => inputs[self.offset + index] = 1.0,
+                    None => {
+                        self.unknown
+                            .get_or_insert_with(|| Unknown { rows: 0, line, text: quote(&text) })
+                            .rows += 1
+                    }
+                }
+                return Ok(());
+            }
+        };
+        inputs[self.offset] = match value {
+            Err(Unread::Missing) if self.allows_missing => f32::NAN,
+            value => value?,
+        };
+        Ok(())
+    }
+
+    /// Rejects training data in which none of the `rows` has a known category, as if it spelled them differently.
+    pub(super) fn check_any_known(&self, file: &Path, rows: usize) -> Result<(), DataError> {
+        if self.unknown.as_ref().is_some_and(|unknown| unknown.rows == rows) {
+            return Err(DataError::NoKnownCategory { file: file.to_owned(), column: quote(self.column) });
+        }
+        Ok(())
+    }
+
+    /// Describes the unknown categories in a file with this many rows, if there were any.
+    pub(super) fn warning(&self, file: &Path, total: usize) -> Option<String> {
+        let Unknown { rows, line, text } = self.unknown.as_ref()?;
+        Some(format!(
+            "{}, column {}: unknown category in {rows} of {total} rows, such as {text:?} in line {line}; the \
+             column is encoded as all zeros in those rows",
+            file.display(),
+            quote(self.column)
+        ))
+    }
+}
+
+/// Parses a boolean as pandas, R, Excel and databases export it.
+pub(super) fn parse_boolean(text: &str) -> Option<bool> {
+    let is_any = |words: [&str; 3]| words.iter().any(|word| text.eq_ignore_ascii_case(word));
+    if is_any(["true", "1", "1.0"]) { Some(true) } else { is_any(["false", "0", "0.0"]).then_some(false) }
+}

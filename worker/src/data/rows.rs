@@ -1,0 +1,73 @@
+//! Iterates over the well-formed rows below the header of a CSV file.
+
+use std::path::Path;
+
+use csv::ByteRecord;
+
+use super::DataError;
+use super::columns::Column;
+use super::header::{Header, is_blank, reader};
+use super::text::{Text, read_error};
+
+/// Calls `visit` with each row that is not blank, and with its line number.
+///
+/// # Errors
+/// If `visit` fails, or a row has an unclosed quote or a different number of cells than the header.
+pub(super) fn for_each_row<E: From<DataError>>(
+    file: &Path,
+    text: Text<'_>,
+    header: &Header,
+    places: &[Column],
+    mut visit: impl FnMut(&ByteRecord, u64) -> Result<(), E>,
+) -> Result<(), E> {
+    let Header { separator, above, names } = header;
+    let named = names.iter().filter(|name| !name.is_empty()).count();
+    let expected = names.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1);
+    let unnamed = Vec::from_iter((0..places.len()).filter(|&place| places[place] == Column::Unread));
+    let mut reader = reader(text.into_reader(), *separator);
+    let (mut row, mut rows) = (ByteRecord::new(), 0);
+    while reader.read_byte_record(&mut row).map_err(|error| csv_error(file, error))? {
+        rows += 1;
+        if rows <= above + 1 || is_blank(&row) {
+            continue;
+        }
+        let line = first_line(&row, reader.position().line());
+        if has_open_quote(&row, *separator, named) {
+            return Err(DataError::OpenQuote { file: file.to_owned(), line }.into());
+        }
+        // A cell without a column name must be empty, as it is after a trailing comma.
+        let mut extra =
+            unnamed.iter().copied().chain(names.len()..row.len()).filter_map(|place| row.get(place));
+        if row.len() < expected || extra.any(|cell| !cell.trim_ascii().is_empty()) {
+            let reason = format!("line {line} has {} cells, but the header has {expected}", row.len());
+            return Err(DataError::Csv { file: file.to_owned(), reason }.into());
+        }
+        visit(&row, line)?;
+    }
+    Ok(())
+}
+
+/// Whether a quote has taken in the rows after it, up to the end of the file or another stray quote. A cell may have
+/// line breaks, but not together with the separators of a whole row.
+fn has_open_quote(row: &ByteRecord, separator: u8, columns: usize) -> bool {
+    let holds_a_row =
+        |cell: &[u8]| cell.contains(&b'\n') && cell.split(|&byte| byte == separator).count() >= columns;
+    let cells = row.as_slice();
+    cells.contains(&b'\n') && (cells.ends_with(b"\n") || row.len() < columns || row.iter().any(holds_a_row))
+}
+
+/// The line on which a row begins, after it has been read. Lines are counted up to the end of the row.
+fn first_line(row: &ByteRecord, next_line: u64) -> u64 {
+    let cells = row.as_slice();
+    // A quote that is never closed takes the end of the last line with it.
+    let is_open = cells.ends_with(b"\n");
+    let inside = if cells.contains(&b'\n') { cells.iter().filter(|&&byte| byte == b'\n').count() } else { 0 };
+    next_line.saturating_sub(inside as u64 + u64::from(!is_open))
+}
+
+fn csv_error(file: &Path, error: csv::Error) -> DataError {
+    match error.into_kind() {
+        csv::ErrorKind::Io(source) => read_error(file, source),
+        kind => DataError::Csv { file: file.to_owned(), reason: format!("{kind:?}") },
+    }
+}
