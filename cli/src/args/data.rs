@@ -11,12 +11,13 @@ use super::values;
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Model and data")]
 pub(crate) struct DataFlags {
-    /// softmax, 2nn, cnn or mlp:SIZES
+    /// softmax, 2nn, cnn or mlp:SIZES [default: chosen to fit the data]
     ///
     /// softmax is 784-10, 2nn is 784-200-200-10, and cnn has two convolutions. For other data, list the layer
-    /// sizes from input features to classes, such as mlp:13-32-3.
-    #[arg(long, value_name = "NAME", default_value = "2nn")]
-    pub(crate) model: String,
+    /// sizes from input features to classes, such as mlp:13-32-3. The default is 2nn for data with the
+    /// shape of MNIST, and otherwise an mlp with one hidden layer.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) model: Option<String>,
     /// CSV file or data directory [default: MNIST]
     ///
     /// A directory holds train.csv and test.csv, or four IDX files that may be gzipped. Without this flag, the
@@ -29,10 +30,16 @@ pub(crate) struct DataFlags {
     /// CSV column to ignore, such as an ID; can be repeated
     #[arg(long, value_name = "NAME")]
     pub(crate) drop_column: Vec<String>,
+    /// One-hot encode a CSV column with these categories; can be repeated
+    ///
+    /// Text columns with up to 100 distinct values are encoded without this flag, except in a study and with
+    /// --partition own. Put a value that contains a comma in double quotes, as in a CSV file.
+    #[arg(long, value_name = "COLUMN=VALUE,...", value_parser = values::categories)]
+    pub(crate) categories: Vec<(String, Vec<String>)>,
     /// How to scale CSV features [default: auto; none for a custom model]
     #[arg(long, value_enum, value_name = "METHOD")]
     pub(crate) scale: Option<ScaleFlag>,
-    /// How to handle missing values in a CSV file
+    /// How to handle missing values in numeric and boolean CSV columns
     #[arg(long, value_enum, value_name = "POLICY", default_value_t = MissingFlag::Error)]
     pub(crate) missing: MissingFlag,
     /// Decimal separator, for CSV files with ambiguous numbers such as 1,500

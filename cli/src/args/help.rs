@@ -32,7 +32,7 @@ const EXAMPLES: [(&str, &str); 21] = [
     (
         "train",
         "windlass train --model cnn --epochs 2
-         windlass train --data wine.csv --model mlp:13-32-3 --epochs 50
+         windlass train --data wine.csv --epochs 50
          windlass train --mode fedavg --clients 100 --partition shards:2
          windlass train --mode async --workers 4 -- python train.py
          windlass train --resume runs/2nn-sync-1 --epochs 16",

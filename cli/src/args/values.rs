@@ -6,6 +6,19 @@ use windlass_common::duration;
 use windlass_common::layout::{Initial, Variable};
 use windlass_common::plan::{Every, KEEP_ALL, KEEP_MAX, Sampler};
 
+/// Parses `COLUMN=VALUE,...`, where the values are one CSV row.
+pub(crate) fn categories(text: &str) -> Result<(String, Vec<String>), &'static str> {
+    const EXPECTED: &str = "expected a column and its categories, such as color=red,green,blue";
+    let (column, values) = text.split_once('=').ok_or(EXPECTED)?;
+    let reader = csv::ReaderBuilder::new().has_headers(false).from_reader(values.as_bytes());
+    match &Vec::from_iter(reader.into_records())[..] {
+        [Ok(row)] => {
+            Ok((column.trim().to_owned(), row.iter().map(|value| value.trim().to_owned()).collect()))
+        }
+        _ => Err(EXPECTED),
+    }
+}
+
 /// The value of `--lr`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum LearningRate {

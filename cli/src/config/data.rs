@@ -1,5 +1,6 @@
 //! Completes a plan with its model and data.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -8,23 +9,19 @@ use windlass_common::plan::{
     EVALUATE_AT_ENDS, EVALUATE_NEVER, Fedavg, Goal, KEEP_ALL, Mode, Model, OWN_MODEL, Partition, Plan, Scale,
     Schema,
 };
-use windlass_worker::data::built_in::MNIST;
-use windlass_worker::data::{self, Dataset, Scaling, check_fit};
+use windlass_worker::data::{self, Dataset, Scaling};
 use windlass_worker::models::by_name;
 
-use super::federated;
 use super::model_spec::ModelSpec;
-use super::run_config::{RunConfig, Workload};
+use super::run_config::{RunConfig, Workload, data_source};
 use super::settings::default_shards_per_server;
+use super::{columns, federated, model_choice};
 use crate::args::ScaleFlag;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::dataset::{self, is_built_in};
 use crate::evaluation::scorer::Scorer;
 use crate::run_dir::{MODEL_FILE, PLAN_FILE, model_file, read_plan};
-use crate::ui::{remark, shell};
-
-/// The environment variable with the default for `--data`.
-const DATA_VARIABLE: &str = "WINDLASS_DATA";
+use crate::ui::{remark_once, shell};
 
 /// A complete, checked plan.
 #[derive(Clone, Debug)]
@@ -72,6 +69,10 @@ impl RunConfig {
             budget.apply(&mut plan);
         }
         plan.check().or_exit(Exit::Usage)?;
+        if scorer.is_some() {
+            self.note_few_steps(&plan);
+            self.note_pixel_scaling(&plan);
+        }
         Ok(Planned { plan, scorer })
     }
 
@@ -120,18 +121,40 @@ impl RunConfig {
         }
     }
 
-    /// Takes the architecture, the classes and the feature order from `--init-from`, unless flags specify them.
+    /// Whether each column of `--categories` has the same categories here.
+    pub(super) fn agrees_with_categories(&self, categories: &BTreeMap<String, Vec<String>>) -> bool {
+        self.settings.data.categories.iter().all(|(column, values)| categories.get(column) == Some(values))
+    }
+
+    /// The built-in model of `--model`, or else of the run that `--init-from` names.
+    fn requested_model(&self) -> Outcome<Option<String>> {
+        match (
+            &self.settings.data.model,
+            self.initial_model_file()?.map(|file| file.with_file_name(PLAN_FILE)),
+        ) {
+            (None, Some(plan)) if plan.exists() => Ok(Some(read_plan(&plan)?.model.name)),
+            (model, _) => Ok(model.clone()),
+        }
+    }
+
+    /// Takes the features and their encoding from `--init-from`, and the classes unless a flag specifies them.
     fn adopt_initial_model(&self, plan: &mut Plan) -> Outcome<()> {
         let Some(file) = self.initial_model_file()? else { return Ok(()) };
-        let its_plan = file.with_file_name(PLAN_FILE);
-        if its_plan.exists() && !self.given.has("model") && !self.workload.has_custom_model() {
-            plan.model.name = read_plan(&its_plan)?.model.name;
-        }
         let (names, schema) = (model_file::names(&file)?, &mut plan.data.schema);
         if schema.classes.is_empty() {
             schema.classes = names.classes;
         }
-        schema.features = names.features;
+        if names.features.is_empty() {
+            return Ok(());
+        }
+        if !self.agrees_with_categories(&names.categories) {
+            return Err(Failure::usage(
+                "`--categories` differs from the categories of the `--init-from` model",
+            )
+            .with_hint("omit the flag, because the model's inputs are fixed"));
+        }
+        (schema.features, schema.booleans, schema.categories) =
+            (names.features, names.booleans, names.categories);
         Ok(())
     }
 
@@ -141,8 +164,9 @@ impl RunConfig {
             (None, _) => {}
             (Some(_), None) => return Err(Failure::usage("`--scale` requires `--data` with a custom model")),
             (Some(scaling), Some(path)) => {
-                let loaded = data::load_for(plan, path).or_exit(Exit::Input)?;
-                plan.data.schema = schema(plan, &loaded, loaded.train.scale(scaling, false));
+                let loaded = columns::load(plan, path)?;
+                plan.data.schema = schema(plan, &loaded);
+                plan.data.schema.scale = column_scale(&plan.data.schema, &loaded.train, scaling);
             }
         }
         plan.data.path = self.data_path()?.unwrap_or_default();
@@ -158,20 +182,16 @@ impl RunConfig {
     }
 
     fn add_built_in_model(&self, plan: &mut Plan) -> Outcome<Scorer> {
-        let name = plan.model.name.clone();
-        let model = by_name(&name).or_fail(Exit::Usage, "--model")?;
-        let default = || std::env::var_os(DATA_VARIABLE).map_or_else(|| MNIST.into(), PathBuf::from);
-        let path = self.settings.data.path.clone().unwrap_or_else(default);
-        let mut loaded = data::load_for(plan, &path).or_exit(Exit::Input)?;
+        let requested = self.requested_model()?;
+        let model =
+            by_name(requested.as_ref().unwrap_or(&plan.model.name)).or_fail(Exit::Usage, "--model")?;
+        let path = data_source(&self.settings);
+        let mut loaded = columns::load(plan, &path)?;
         let is_private = plan.clients.partition == Partition::Own;
         if is_private && plan.data.schema.classes.is_empty() {
             loaded = loaded.with_classes_to(model.input().classes).or_exit(Exit::Input)?;
         }
-        check_fit(&name, model.input(), &loaded).map_err(|error| {
-            let fitting = fitting_model(&name, &loaded.train);
-            Failure::of(Exit::Input, error)
-                .with_hint(format!("try `--model {fitting}`; the hidden layers are up to you"))
-        })?;
+        plan.model = model_choice::choose(requested.as_deref(), plan, &loaded)?;
         let examples = loaded.train.len() as u64;
         if u64::from(plan.clients.count) > examples {
             let flag = if self.settings.federated.clients.is_some() { "--clients" } else { "--workers" };
@@ -180,21 +200,22 @@ impl RunConfig {
                 "{flag} is {count}, but {path} has only {examples} training examples"
             )));
         }
-        plan.model = Model::new(name.as_str(), model.variables());
         let split = dataset::split(plan, &loaded)?;
         plan.data.path = utf8(&path)?;
         plan.data.fingerprint = if is_private { String::new() } else { dataset::fingerprint(&loaded) };
-        plan.data.schema = schema(plan, &loaded, self.scale_of(&plan.model, &loaded.train));
+        plan.data.schema = schema(plan, &loaded);
+        plan.data.schema.scale = self.scale_of(&plan.data.schema, &plan.model, &loaded.train);
         plan.clients.sizes = split.as_ref().map_or_else(Vec::new, |split| split.sizes());
         plan.data.train_examples = split.as_ref().map_or(examples, |split| split.examples());
-        Ok(Scorer::new(name, loaded, split))
+        Ok(Scorer::new(plan.model.name.clone(), loaded, split))
     }
 
     /// The scale that the flags give to the features of a built-in model.
-    pub(super) fn scale_of(&self, model: &Model, train: &Dataset) -> Option<Scale> {
+    pub(super) fn scale_of(&self, schema: &Schema, model: &Model, train: &Dataset) -> Option<Scale> {
         // A convolution mixes neighboring features, so they must all have the same scale.
         let is_shared = model.variables.first().is_some_and(|first| first.shape.len() > 2);
-        train.scale(self.scaling(ScaleFlag::Auto)?, is_shared)
+        let scaling = self.scaling(ScaleFlag::Auto)?;
+        if is_shared { train.scale(scaling, true) } else { column_scale(schema, train, scaling) }
     }
 
     fn scaling(&self, default: ScaleFlag) -> Option<Scaling> {
@@ -223,26 +244,32 @@ pub(super) fn needs_its_workload(plan: &Plan) -> Failure {
     Failure::usage(format!("the run {} needs the script or program that it was started with", plan.name))
 }
 
-/// A fully connected model with the right input and output sizes for the data.
-fn fitting_model(model: &str, examples: &Dataset) -> String {
-    let (features, classes) = (examples.feature_count(), examples.classes());
-    match model {
-        "softmax" => format!("mlp:{features}-{classes}"),
-        _ => format!("mlp:{features}-{}-{classes}", (features + classes).clamp(16, 200)),
+/// The scale for a model whose inputs can be scaled independently.
+fn column_scale(schema: &Schema, train: &Dataset, scaling: Scaling) -> Option<Scale> {
+    if !schema.has_encoded_columns() || scaling == Scaling::Pixels {
+        return train.scale(scaling, false);
     }
+    // `Scaling::Auto` would mistake many zeros and ones for pixels.
+    let mut scale = train.scale(Scaling::Standard, false)?;
+    // Standardizing would turn a rare category into a very large input.
+    scale.exempt(&schema.indicators());
+    Some(scale)
 }
 
 /// The plan's schema with the names in the loaded data.
-fn schema(plan: &Plan, loaded: &data::Data, scale: Option<Scale>) -> Schema {
+fn schema(plan: &Plan, loaded: &data::Data) -> Schema {
     let data::Names { classes, features, missing } = loaded.names.clone();
-    if let Some(column) = loaded.train.numbering().and_then(|feature| features.get(feature)) {
-        remark(&format!(
+    let missing = plan.data.schema.missing.as_ref().map(|_| missing);
+    let schema = Schema { classes, features, missing, ..plan.data.schema.clone() };
+    if let Some(column) =
+        loaded.train.numbering().and_then(|input| schema.input_columns().into_iter().nth(input))
+    {
+        remark_once(&format!(
             "note: the column {column} looks like a row number, which does not generalize; ignore it with \
              --drop-column {column:?}"
         ));
     }
-    let missing = plan.data.schema.missing.as_ref().map(|_| missing);
-    Schema { classes, features, missing, scale, ..plan.data.schema.clone() }
+    schema
 }
 
 fn utf8(path: &Path) -> Outcome<String> {

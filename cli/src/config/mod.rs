@@ -1,12 +1,15 @@
 //! Resolves the arguments into a [`RunConfig`], validates it, and turns it into a plan.
 
 pub(crate) mod budget;
+mod columns;
 mod comparison;
 mod data;
 mod declaration;
 mod federated;
 mod memory;
+mod model_choice;
 mod model_spec;
+mod notes;
 mod plan;
 mod process_group;
 mod resume;
@@ -20,7 +23,7 @@ pub(crate) use data::Planned;
 pub(crate) use memory::{Memory, MemoryFloor};
 pub(crate) use model_spec::ModelSpec;
 pub(crate) use plan::lower_lr_flag;
-pub(crate) use run_config::{RunConfig, Workload, script_name};
+pub(crate) use run_config::{RunConfig, Workload, built_in_name, script_name};
 pub(crate) use settings::default_shards_per_server;
 
 #[cfg(test)]

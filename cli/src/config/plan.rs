@@ -8,6 +8,7 @@ use windlass_common::plan::{
 };
 use windlass_common::schedule::{Schedule, Shape};
 
+use super::model_choice::DEFAULT_MODEL;
 use super::model_spec::ModelSpec;
 use super::run_config::RunConfig;
 use super::settings::BATCH_SIZE;
@@ -59,6 +60,10 @@ impl RunConfig {
         let settings = &self.settings;
         if settings.cluster.workers_max.is_some() && settings.cluster.membership == MembershipFlag::Fixed {
             return Err(Failure::usage("`--workers-max` requires `--membership elastic`"));
+        }
+        if self.schema().categories.len() < settings.data.categories.len() {
+            return Err(Failure::usage("`--categories` names the same column twice")
+                .with_hint("list all of its values in one flag"));
         }
         if self.batch_size().is_none() && !settings.mode.name.is_federated() {
             return Err(Failure::usage("`--batch-size inf` requires `--mode fedavg|fedbuff|fedasync`"));
@@ -125,7 +130,8 @@ impl RunConfig {
             share: script.and_then(|script| script.share),
             process_group: None,
         };
-        let model_name = if self.workload.has_custom_model() { OWN_MODEL } else { &settings.data.model };
+        let built_in = settings.data.model.as_deref().unwrap_or(DEFAULT_MODEL);
+        let model_name = if self.workload.has_custom_model() { OWN_MODEL } else { built_in };
         let model = Model::new(model_name, ModelSpec::placeholder().variables);
         Ok(Plan {
             format: FORMAT,

@@ -48,7 +48,8 @@ impl RunConfig {
         let mut planned = self.with_data_of(self.resumed_draft(before)?)?;
         if let Some(scorer) = &planned.scorer {
             let plan = &mut planned.plan;
-            if self.given.has("scale") && self.scale_of(&plan.model, scorer.train()) != plan.data.schema.scale
+            if self.given.has("scale")
+                && self.scale_of(&plan.data.schema, &plan.model, scorer.train()) != plan.data.schema.scale
             {
                 return Err(differing_flag(before, "scale", true));
             }

@@ -3,6 +3,7 @@
 use windlass_common::plan::{Fedavg, LocalWork, Membership, Mode, OWN_MODEL, Plan};
 
 use super::federated::{cohort_of, hosting, local_work, weights};
+use super::model_choice;
 use super::run_config::RunConfig;
 use crate::args::{MembershipFlag, ModeName, OrInf};
 use crate::error::{Failure, Outcome};
@@ -87,6 +88,7 @@ pub(super) const RULES: &[Rule] = &[
     rule("scale",              NoScript,        ANY,       Keeps(|_, _| true)),
     rule("missing",            NoScript,        ANY,       Keeps(|c, p| c.schema().missing.is_some() == p.data.schema.missing.is_some())),
     rule("decimal",            NoScript,        ANY,       Keeps(|c, p| c.schema().decimal == p.data.schema.decimal)),
+    rule("categories",         NoScript,        ANY,       Keeps(|c, p| c.agrees_with_categories(&p.data.schema.categories))),
     rule("classes",            All,             ANY,       Keeps(|c, p| c.settings.data.classes.is_empty() || c.settings.data.classes == p.data.schema.classes)),
     rule("validation",         NoScript,        ANY,       Keeps(|c, p| p.model.name == OWN_MODEL || c.settings.data.validation == p.data.validation)),
 
@@ -287,7 +289,10 @@ fn same_model(config: &RunConfig, plan: &Plan) -> bool {
         true => plan.model.name == OWN_MODEL,
         // Without `--model`, the model came from the run that `--init-from` names.
         false if config.init_from.is_some() && !config.given.has("model") => true,
-        false => config.settings.data.model == plan.model.name,
+        false => match &config.settings.data.model {
+            Some(name) => *name == plan.model.name,
+            None => model_choice::is_default(&plan.model.name),
+        },
     }
 }
 

@@ -5,8 +5,11 @@ use std::path::{Path, PathBuf};
 
 use windlass_common::codec::Codec;
 use windlass_common::plan::{Checkpoints, Every, LogKeeps, OWN_MODEL, Plan};
+use windlass_worker::data::built_in::MNIST;
+use windlass_worker::data::is_table;
 
 use super::budget::Budget;
+use super::model_choice::DEFAULT_MODEL;
 use super::model_spec::ModelSpec;
 use crate::args::{
     FlowerFlags, Given, LearningRate, LogFlag, MembershipFlag, ModeName, SourceFlags, TrainingFlags,
@@ -231,17 +234,28 @@ impl RunConfig {
         let model = match &self.workload {
             Workload::Script { command } => script_name(command),
             Workload::Executable { model: Some(_), .. } => OWN_MODEL.to_owned(),
-            _ => self
-                .settings
-                .data
-                .model
-                .chars()
-                .take(100)
-                .map(|c| if is_plain(c) { c } else { '-' })
-                .collect(),
+            _ => built_in_name(&self.settings),
         };
         format!("{model}-{}", self.settings.mode.name)
     }
+}
+
+/// What a run of a built-in model is named after: the model, or the CSV data that will determine it.
+pub(crate) fn built_in_name(flags: &TrainingFlags) -> String {
+    let name = match (&flags.data.model, data_source(flags)) {
+        (Some(model), _) => model.clone(),
+        (None, path) if is_table(&path) => {
+            path.file_stem().map_or("table".into(), |stem| stem.to_string_lossy().into_owned())
+        }
+        (None, _) => DEFAULT_MODEL.to_owned(),
+    };
+    name.chars().take(100).map(|c| if is_plain(c) { c } else { '-' }).collect()
+}
+
+/// The path from which a new run of a built-in model loads its data.
+pub(super) fn data_source(flags: &TrainingFlags) -> PathBuf {
+    let default = || std::env::var_os("WINDLASS_DATA").map_or_else(|| MNIST.into(), PathBuf::from);
+    flags.data.path.clone().unwrap_or_else(default)
 }
 
 /// The workload that the flags describe.

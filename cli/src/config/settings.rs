@@ -68,6 +68,7 @@ impl RunConfig {
         let flags = &self.settings.data;
         Schema {
             classes: flags.classes.clone(),
+            categories: flags.categories.iter().cloned().collect(),
             dropped: flags.drop_column.clone(),
             decimal: flags.decimal.map(|flag| match flag {
                 DecimalFlag::Point => Decimal::Point,

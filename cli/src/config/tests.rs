@@ -344,6 +344,7 @@ fn every_fixed_flag_may_be_repeated_but_not_changed() {
         ("", "model", "cnn", "softmax"),
         ("", "label-column", "a", "b"),
         ("", "drop-column", "a", "b"),
+        ("", "categories", "a=x,y", "a=y,x"),
         ("", "missing", "mean", "error"),
         ("", "decimal", "comma", "point"),
         ("", "classes", "a,b", "b,a"),

@@ -300,6 +300,7 @@ impl List {
         );
         self.add_unless("label-column", label_column.as_str(), LABEL_COLUMN);
         self.add_unless("drop-column", schema.dropped.join(", ").as_str(), "");
+        self.add_some("categories", (!schema.categories.is_empty()).then(|| digest(&schema.categories)));
         self.add_some("decimal", schema.decimal.as_ref().map(word));
         self.add_some("missing", schema.missing.as_ref().map(|_| "mean"));
         self.add_some("scale", schema.scale.as_ref().map(digest));

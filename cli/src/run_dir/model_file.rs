@@ -1,5 +1,6 @@
 //! Loads and saves model parameters as safetensors files.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -109,6 +110,10 @@ pub(crate) fn load_built_in(path: &Path) -> Outcome<(Plan, Vec<f32>)> {
 pub(crate) struct ModelNames {
     pub(crate) classes: Vec<String>,
     pub(crate) features: Vec<String>,
+    #[serde(default)]
+    pub(crate) booleans: BTreeSet<String>,
+    #[serde(default)]
+    pub(crate) categories: BTreeMap<String, Vec<String>>,
 }
 
 /// Reads the class and feature names from a model file.
@@ -177,8 +182,6 @@ fn locate(tensors: &Metadata, layout: &Layout) -> Result<Vec<u64>, String> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use safetensors::tensor::TensorView;
     use windlass_common::layout::{Initial, Variable};
 

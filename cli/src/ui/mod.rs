@@ -6,7 +6,9 @@ pub(crate) mod progress;
 pub(crate) mod shell;
 pub(crate) mod summary;
 
+use std::collections::BTreeSet;
 use std::io::Write;
+use std::sync::{Mutex, PoisonError};
 
 use windlass_common::exit::Exit;
 
@@ -26,4 +28,12 @@ pub(crate) fn print(text: &str) -> Outcome<()> {
 /// Writes a line to standard error. A failure to do so is ignored.
 pub(crate) fn remark(text: &str) {
     let _ = writeln!(std::io::stderr().lock(), "{text}");
+}
+
+/// As [`remark`], but skips repetitions. `windlass compare` loads the same data for each of its runs.
+pub(crate) fn remark_once(text: &str) {
+    static WRITTEN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    if WRITTEN.lock().unwrap_or_else(PoisonError::into_inner).insert(text.to_owned()) {
+        remark(text);
+    }
 }

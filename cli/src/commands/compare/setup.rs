@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use windlass_report::Sweep;
 
 use crate::args::{CompareFlags, Given, ModeSpec};
-use crate::config::{Conditions, RunConfig, script_name};
+use crate::config::{Conditions, RunConfig, built_in_name, script_name};
 use crate::error::{Failure, Outcome};
 use crate::launcher::experiment::Experiment;
 use crate::run_dir::RUNS;
@@ -52,7 +52,7 @@ impl Setup {
         let training = &flags.training;
         let mut name = match groups[0].conditions.workload.script() {
             Some(command) => format!("compare-{}", script_name(command)),
-            None => format!("compare-{}-{}", training.data.model, training.federated.partition),
+            None => format!("compare-{}-{}", built_in_name(training), training.federated.partition),
         };
         name.extend(flags.vary.iter().map(|vary| format!("-by-{}", vary.flag)));
         let out = flags.out.clone().unwrap_or_else(|| PathBuf::from(RUNS).join(file_name(&name)));

@@ -125,11 +125,12 @@ fn everything(setup: &Setup) -> String {
 }
 
 /// Training flags with a value, and the flags that they need.
-const TRAINING_FLAGS: [(&str, &str, &str); 61] = [
+const TRAINING_FLAGS: [(&str, &str, &str); 62] = [
     ("model", "mlp:3-8-4", ""),
     ("data", "second", ""),
     ("label-column", "other", ""),
     ("drop-column", "a", "--model mlp:2-4 --drop-column b"),
+    ("categories", "a=1,0", "--model mlp:4-4 --categories a=0,1"),
     ("scale", "none", ""),
     ("missing", "mean", ""),
     ("decimal", "point", ""),

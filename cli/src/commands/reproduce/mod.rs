@@ -83,7 +83,7 @@ async fn attempt(flags: &ReproduceFlags, row: &Row, lr: f64, interrupts: &mut In
 
 fn experiment(flags: &ReproduceFlags, row: &Row, lr: f64, seed: u64) -> Outcome<Experiment> {
     let mut settings = default_training_flags();
-    (settings.data.model, settings.data.path) = (row.model.into(), flags.data.clone());
+    (settings.data.model, settings.data.path) = (Some(row.model.into()), flags.data.clone());
     (settings.mode.name, settings.cluster.workers) = (ModeName::Fedavg, flags.workers);
     (settings.optimization.seed, settings.optimization.batch_size) = (seed, Some(OrInf(row.batch_size)));
     let federated = &mut settings.federated;

@@ -20,6 +20,7 @@ use super::{CONNECT_TIMEOUT, failure, has_final_model};
 use crate::args::SiteFlags;
 use crate::config::Workload;
 use crate::error::{Failure, Outcome, interrupted};
+use crate::evaluation::dataset;
 use crate::launcher::children::{Children, Exited, Program};
 use crate::launcher::programs::Programs;
 use crate::launcher::script::{Admission, Script, ScriptOptions, ScriptWorkers};
@@ -147,15 +148,15 @@ fn check_workload(plan: &Plan, flags: &SiteFlags) -> Outcome<()> {
 /// Loads the data of a built-in model. The worker would report a problem only once the other sites are ready.
 fn check_data(plan: &Plan, path: &Path, validates_only: bool) -> Outcome<()> {
     let loaded = match validates_only {
-        true => data::test_examples(plan, path).map(drop),
-        false => data::load_for(plan, path).map(drop),
+        true => data::test_examples(plan, path).map(|test| dataset::warn([&test])),
+        false => data::load_for(plan, path).map(|data| dataset::warn([&data.train, &data.test])),
     };
     loaded.map_err(|error| match error {
         // Their own hints name flags that a site does not have.
         DataError::Cell { .. } | DataError::NoValue { .. } | DataError::Undecided { .. } => {
             let message = error.to_string();
             Failure::new(Exit::Input, message.rsplit_once("; hint: ").map_or(&*message, |(problem, _)| problem))
-                .with_hint("a study needs an unambiguous number in every feature cell; correct the file, and repeat the command")
+                .with_hint("a study needs an unambiguous value in every numeric or boolean cell; correct the file, and repeat the command")
         }
         DataError::UnknownColumn { .. } | DataError::MissingColumn { .. } => Failure::of(Exit::Input, error)
             .with_hint(format!(

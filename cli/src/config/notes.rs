@@ -1,0 +1,36 @@
+//! Points out defaults that may not suit a CSV file.
+
+use windlass_common::plan::{Plan, Scale};
+
+use super::run_config::RunConfig;
+use crate::ui::remark_once;
+
+/// A model needs roughly this many steps to converge on a small table.
+const STEPS_MIN: f64 = 200.0;
+
+impl RunConfig {
+    /// Points out that the default number of epochs is too low for a small table.
+    pub(super) fn note_few_steps(&self, plan: &Plan) {
+        let has_default_length = self.settings.optimization.epochs.is_none()
+            && self.budget.is_none()
+            && plan.mode.local().is_none();
+        let global_batch = u64::from(plan.training.batch) * u64::from(plan.cluster.workers);
+        let steps_per_epoch = plan.data.train_examples.div_ceil(global_batch) as f64;
+        let (steps, epochs) = (steps_per_epoch * plan.training.passes, (STEPS_MIN / steps_per_epoch).ceil());
+        if has_default_length && !plan.data.schema.features.is_empty() && steps < STEPS_MIN / 2.0 {
+            remark_once(&format!(
+                "note: this small table gives each worker only about {steps} steps; if accuracy is low, try `--epochs {epochs}`"
+            ));
+        }
+    }
+
+    /// Points out that a wide table of small integers is treated as images.
+    pub(super) fn note_pixel_scaling(&self, plan: &Plan) {
+        let is_pixels = |scale: &Scale| scale.deviations.iter().all(|&deviation| deviation == 255.0);
+        if self.settings.data.scale.is_none() && plan.data.schema.scale.as_ref().is_some_and(is_pixels) {
+            remark_once(
+                "note: the features are divided by 255; if they are not 8-bit pixels, try `--scale standard`",
+            );
+        }
+    }
+}

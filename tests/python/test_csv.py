@@ -1,0 +1,204 @@
+"""CSV files with boolean and text columns train without `--model`, and every command encodes them alike."""
+
+import csv
+import io
+import json
+import re
+import shutil
+
+import numpy as np
+import pytest
+from studies import files_with, finish
+from workspace import ROOT
+
+pd = pytest.importorskip("pandas")
+tomllib = pytest.importorskip("tomllib")
+
+CITIES = ["", "Lund", "Paris, TX", "Zürich"]
+DECLARED = 'city=,Lund,"Paris, TX",Zürich'
+# 1 for the age, 4 for the city, 1 for the membership and 1 for the income.
+MODEL = "mlp:7-16-2"
+
+
+def customers(rows=600, seed=0):
+    """A table whose label can only be predicted from both its text column and its boolean column."""
+    rng = np.random.default_rng(seed)
+    table = pd.DataFrame({"age": rng.integers(18, 90, rows), "city": rng.choice(CITIES, rows)})
+    table["member"] = rng.random(rows) < 0.5
+    table["income"] = rng.normal(5e4, 1e4, rows).round(2)
+    return table.assign(label=np.where(table.member & (table.city != "Lund"), "stays", "leaves"))
+
+
+@pytest.fixture
+def save(workspace):
+    def write(table, name="data.csv", **options):
+        (workspace.path / name).parent.mkdir(exist_ok=True)
+        table.to_csv(workspace.path / name, index=False, **options)
+
+    return write
+
+
+@pytest.fixture
+def windlass(workspace):
+    return lambda command, *more, code=0: workspace.run("windlass", *command.split(), *more, code=code)
+
+
+def test_the_manual_reproduces_predict_from_the_model_file(workspace, save, windlass, monkeypatch):
+    save(customers())
+    trained = windlass("train --data data.csv --missing mean --epochs 50 --run-dir runs/mine").stderr
+    assert f"using `--model {MODEL}`" in trained and "city (4)" in trained and "1 and 0: member" in trained
+    assert workspace.summary("runs/mine")["test_accuracy"] > 0.97
+
+    new = customers(60, seed=1).astype(object).iloc[:, ::-1].copy()
+    new.loc[3:5, "city"], new.loc[5:9, "income"] = "Oslo", None
+    new.loc[10:13, "member"] = ["TRUE", 0, None, "NA"]
+    save(new, "new.csv")
+    predicted = windlass("predict runs/mine --data new.csv")
+    evaluated = windlass("eval runs/mine --json --data new.csv")
+    for result in predicted, evaluated:
+        assert result.stderr.count('unknown category in 3 of 60 rows, such as "Oslo" in line 5') == 1
+
+    monkeypatch.chdir(workspace.path)
+    page, scope = (ROOT / "docs/reference/formats.md").read_text(), {}
+    for heading in "## Encoding CSV rows", "## Loading a built-in model":
+        exec(re.search(r"```python\n(.*?)```", page.split(heading)[1], re.DOTALL)[1], scope)
+    odds = np.exp(scope["outputs"](scope["encode"]("new.csv", scope["names"])))
+    found = pd.read_csv(io.StringIO(predicted.stdout))
+    assert list(found["class"]) == [scope["names"]["classes"][best] for best in odds.argmax(1)]
+    np.testing.assert_allclose(found.probability, odds.max(1) / odds.sum(1), atol=1e-4)
+    assert json.loads(evaluated.stdout)["test_accuracy"] == pytest.approx(
+        (found["class"] == new.label).mean()
+    )
+
+    save(new.assign(member="maybe"), "new.csv")
+    assert '"maybe" is not a boolean' in windlass("predict runs/mine --data new.csv", code=3).stderr
+
+
+def test_pandas_r_and_excel_exports_give_the_same_plan(save, windlass):
+    table = customers()
+    save(table)
+    expected = windlass("plan --data data.csv").stdout
+    assert tomllib.loads(expected)["name"] == "data-sync"
+    for options in {"quoting": csv.QUOTE_NONNUMERIC}, {"sep": ";", "decimal": ",", "encoding": "cp1252"}:
+        save(table.assign(member=np.where(table.member, "TRUE", "FALSE")), **options)
+        assert windlass("plan --data data.csv").stdout == expected
+    assert windlass("plan --data data.csv --categories", DECLARED).stdout == expected
+
+
+def test_an_explicit_model_is_never_replaced(save, windlass):
+    save(customers())
+    assert f"try `--model {MODEL}`" in windlass("plan --data data.csv --model 2nn", code=3).stderr
+    assert 'name = "mlp:7-2"' in windlass("plan --data data.csv --model mlp:7-2").stdout
+
+
+def test_one_error_names_all_unusable_columns_and_its_hint_works(save, windlass):
+    table = customers().assign(name=[f"person {row}" for row in range(600)], rooms="1")
+    table.loc[500, "rooms"], table.loc[7, "income"] = "l", None
+    save(table)
+    error = windlass("plan --data data.csv", code=3).stderr
+    assert 'column rooms: "l" in line 502 is not a finite number' in error
+    assert "column name: text with more than 100" in error and "missing values in income" in error
+    assert MODEL in windlass("plan --data data.csv " + re.search("add `(.*?)`", error)[1]).stdout
+
+
+def test_invalid_categories_are_rejected(save, windlass):
+    save(customers())
+    for value, code, message in [
+        ("city", 2, "expected a column and its categories"),
+        ("city=a,a", 2, "each category once"),
+        ("city=a --categories city=b", 2, "same column twice"),
+        ("town=a", 3, "feature columns of data.csv are age, city"),
+        ("city=LUND", 3, "no row has a known category"),
+    ]:
+        assert message in windlass(f"plan --data data.csv --categories {value}", code=code).stderr
+
+
+def test_the_test_file_adds_no_categories_and_only_numbers_are_standardized(save, windlass):
+    # With 64 or more inputs from 0 to 255, numeric data would be scaled as pixels.
+    table = customers().drop(columns="income").assign(city=[f"c{row % 70}" for row in range(600)])
+    save(table, "pair/train.csv")
+    save(table.assign(city="Oslo"), "pair/test.csv")
+    planned = windlass("plan --data pair")
+    assert "test.csv, column city: unknown category" in planned.stderr and "Oslo" not in planned.stdout
+    deviations = tomllib.loads(planned.stdout)["data"]["schema"]["scale"]["deviations"]
+    assert deviations == pytest.approx([table.age.std(ddof=0)] + [1] * 71)
+
+
+def test_labels_that_are_not_classes_are_explained(save, windlass):
+    table, rows = customers(), np.arange(600)
+    for labels, message in [
+        (table.income, "continuous target"),
+        (table.age, "continuous target"),
+        ([f"id{row}" for row in rows], "identifier"),
+        ("same", "only one class"),
+    ]:
+        save(table.assign(label=labels))
+        for flags in "", "--model softmax":
+            assert message in windlass(f"plan --data data.csv {flags}", code=3).stderr
+    for labels, flags in (rows % 100, ""), (rows % 10 / 2, ""), (rows % 30 * 7, "--model mlp:7-30"):
+        save(table.assign(label=labels))
+        windlass(f"plan --data data.csv {flags}")
+
+
+def test_defaults_that_may_not_suit_a_table_are_pointed_out(save, windlass):
+    save(pd.DataFrame(np.arange(6400).reshape(100, 64) % 17).assign(label=[0, 1] * 50))
+    notes = windlass("plan --data data.csv").stderr
+    assert "`--epochs 200`" in notes and "`--scale standard`" in notes
+    assert "try `" not in windlass("plan --data data.csv --epochs 8 --scale pixels").stderr
+
+
+def test_parquet_is_recognized(workspace, save, windlass):
+    (workspace.path / "data.parquet").write_bytes(b"PAR1\x15\x04\x15\xf0\x01\x00PAR1")
+    for path in "data.parquet", ".":
+        assert "pandas.read_parquet" in windlass(f"train --data {path}", code=3).stderr
+    save(customers().rename(columns={"age": "PAR1"}))
+    windlass("plan --data data.csv")
+
+
+def test_join_resume_and_init_from_use_the_same_encoding(workspace, save, windlass):
+    table = customers()
+    save(table)
+    join = "windlass join run --host 127.0.0.1 --workers 2 --data data.csv --epochs 40"
+    finish(*[workspace.start(*join.split(), env={"WINDLASS_RANK": rank}) for rank in "01"])
+    windlass("train --resume run --epochs 50 --scale auto")
+
+    save(table[table.city != "Lund"].iloc[:, ::-1], "more.csv")
+    shutil.copy(workspace.path / "run/model.safetensors", workspace.path / "exported.safetensors")
+    for index, source in enumerate(["run", "exported.safetensors"]):
+        windlass(f"train --init-from {source} --data more.csv --lr 1e-9 --run-dir tuned{index}")
+        for name, tensor in workspace.model().items():
+            np.testing.assert_allclose(workspace.model(f"tuned{index}")[name], tensor, atol=1e-4)
+    assert "differs" in windlass("train --init-from run --data more.csv --categories city=a", code=2).stderr
+
+
+def test_compare_announces_the_model_once(save, windlass):
+    save(customers())
+    compared = windlass("compare --data data.csv --modes sync,async --seeds 1 --epochs 2")
+    assert compared.stderr.count(f"using `--model {MODEL}`") == 1
+
+
+def test_categories_are_not_inferred_from_private_data(save, windlass):
+    save(customers())
+    for command in (
+        "plan --mode fedavg --partition own",
+        "serve s --address 127.0.0.1:7171 --sites 2 --rounds 1",
+    ):
+        error = windlass(f"{command} --data data.csv", code=3).stderr
+        assert "--categories city=VALUE" in error and "Lund" not in error
+
+
+def test_an_unknown_category_stays_at_its_site(study, save):
+    table = customers().replace({"Paris, TX": "Paris"})
+    save(table[:20], "sample.csv")
+    save(table[:300], "0.csv")
+    save(table[300:].replace({"Paris": "MARKER"}).iloc[:, ::-1], "1.csv")
+    server = study.serve("--data sample.csv --categories city=,Lund,Paris,Zürich --sites 2 --rounds 10")
+    study.invite("s0", "s1")
+    sites = [study.join(f"s{site}", "--data", f"{site}.csv") for site in range(2)]
+    finish(*sites, server)
+
+    assert "MARKER" in sites[1].output and "MARKER" not in server.output
+    assert not files_with("MARKER", study.path, study.workspace.path / "s0")
+    assert study.workspace.summary("study")["test_accuracy"] > 0.9
+    scale = tomllib.loads((study.workspace.path / "s0/plan.toml").read_text())["data"]["schema"]["scale"]
+    assert scale["means"][1:6] == [0] * 5 and scale["deviations"][1:6] == [1] * 5
