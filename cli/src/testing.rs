@@ -103,6 +103,7 @@ pub(crate) fn status(examples: u64, target: u64) -> Status {
         unwritten: String::new(),
         metrics: Vec::new(),
         repeats: false,
+        tables: Vec::new(),
     }
 }
 

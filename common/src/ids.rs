@@ -61,6 +61,10 @@ number!(
     VariableId(u32), ""
 );
 number!(
+    /// An embedding table of the model, by its place in the plan.
+    TableId(u32), "embedding table "
+);
+number!(
     /// One optimizer step, counted from 0.
     Step(u64), ""
 );

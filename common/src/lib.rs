@@ -7,6 +7,7 @@ pub mod blob;
 pub mod codec;
 pub mod cohort;
 pub mod duration;
+pub mod embedding;
 pub mod exit;
 pub mod ids;
 pub mod kernels;

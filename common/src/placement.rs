@@ -82,6 +82,26 @@ impl Placement {
     /// # Errors
     /// As [`Self::new`].
     pub fn on_servers(layout: &Layout, servers: u32, shards_per_server: u32) -> Result<Self, PlacementError> {
+        let placement = Self::allowing_empty_shards(layout, servers, shards_per_server)?;
+        match placement.ranges.iter().position(Range::is_empty) {
+            Some(empty) => Err(PlacementError::Empty {
+                shards: placement.shards(),
+                values: layout.total(),
+                empty: ShardId(empty as u32),
+            }),
+            None => Ok(placement),
+        }
+    }
+
+    /// As [`Self::on_servers`], for a model with embedding tables, which give work to a shard without slices.
+    ///
+    /// # Errors
+    /// If there are no shards, or too many.
+    pub fn allowing_empty_shards(
+        layout: &Layout,
+        servers: u32,
+        shards_per_server: u32,
+    ) -> Result<Self, PlacementError> {
         let shards = servers.saturating_mul(shards_per_server);
         if shards == 0 || shards > SHARDS_MAX {
             return Err(PlacementError::Shards { found: shards });
@@ -102,12 +122,7 @@ impl Placement {
                 from..slices.partition_point(|s| s.shard.0 <= shard)
             })
             .collect();
-        match ranges.iter().position(Range::is_empty) {
-            Some(empty) => {
-                Err(PlacementError::Empty { shards, values: layout.total(), empty: ShardId(empty as u32) })
-            }
-            None => Ok(Self { slices, ranges, buckets }),
-        }
+        Ok(Self { slices, ranges, buckets })
     }
 
     /// The number of buckets. Shard `n` holds a part of bucket `n % buckets`, and bucket 0 has the first variables.

@@ -2,6 +2,7 @@
 //!
 //! While a call waits for the network, it releases the GIL and still handles signals.
 
+mod embedding;
 mod group;
 mod lent;
 mod partition;
@@ -29,6 +30,7 @@ use windlass_worker::client::{
     OverlappedPush, Piece, Reduce, RunWatch, Timeline, Work,
 };
 
+use crate::embedding::{LocalTable, ServerTables};
 use crate::group::{Group, Residuals};
 use crate::lent::{LentBytes, LentMut};
 use crate::statistics::{Joined, Pace};
@@ -158,6 +160,15 @@ impl Client {
             .ok_or_else(|| Refused::new_err(UNFINISHED_REDUCE))
     }
 
+    /// As [`call`](Self::call), for a request whose time counts as waiting.
+    fn wait<T: Send>(
+        &self,
+        py: Python<'_>,
+        call: impl FnOnce(&mut BlockingClient) -> Result<T, ClientError> + Send,
+    ) -> PyResult<T> {
+        self.call(py, |joined| joined.wait(&self.pace, None, call))
+    }
+
     /// As [`call`](Self::call), but also while an in-place reduce is in progress.
     fn call_in_reduce<T: Send>(
         &self,
@@ -229,6 +240,11 @@ impl Client {
         let members = members.into_iter().map(WorkerId).collect();
         let group = wire::Group { id: GroupId(id), members, on_finished: OnFinished::Fail };
         self.call(py, |joined| Ok(Group(Mutex::new(joined.client.group(group)?))))
+    }
+
+    /// A handle to the embedding tables.
+    fn tables(this: Py<Self>) -> ServerTables {
+        ServerTables(this)
     }
 
     /// Fresh codec state for `Group.average`.
@@ -474,7 +490,7 @@ impl Client {
     ) -> PyResult<(ByRank<'py>, u8)> {
         let receivers = receivers.map(|ranks| Vec::from_iter(ranks.into_iter().map(WorkerId)));
         let gather = |client: &mut BlockingClient| client.gather(data, receivers.as_deref(), tag);
-        let gathered = self.call(py, |joined| joined.wait(&self.pace, None, gather))?;
+        let gathered = self.wait(py, gather)?;
         Ok(self.by_rank(py, gathered))
     }
 
@@ -499,7 +515,7 @@ impl Client {
         let values = values.iter().map(|piece| piece.as_slice()).collect::<Result<Vec<_>, _>>()?;
         let pieces = state.iter().flatten().map(|piece| piece.as_slice()).collect::<Result<Vec<_>, _>>()?;
         let state = state.is_some().then_some(&pieces[..]);
-        self.call(py, |joined| joined.wait(&self.pace, None, |client| client.publish(&values, state)))
+        self.wait(py, |client| client.publish(&values, state))
     }
 
     /// Fetches the servers' current parameters in exact f32, unless `values` is None. Returns the script's state if
@@ -513,7 +529,7 @@ impl Client {
     ) -> PyResult<Bound<'py, PyArray1<u8>>> {
         let values = values.as_mut().map(|values| values.as_slice_mut()).transpose()?;
         let fetch = |client: &mut BlockingClient| client.fetch(values, with_state);
-        Ok(PyArray1::from_vec(py, self.call(py, |joined| joined.wait(&self.pace, None, fetch))?))
+        Ok(PyArray1::from_vec(py, self.wait(py, fetch)?))
     }
 
     /// Releases the array of the last pull for other uses. No push may precede the next pull.
@@ -690,6 +706,9 @@ fn _windlass(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("RolledBack", py.get_type::<RolledBack>())?;
     module.add("StudyComplete", py.get_type::<StudyComplete>())?;
     module.add_function(wrap_pyfunction!(partition_examples, module)?)?;
+    module.add_function(wrap_pyfunction!(embedding::sum_duplicates, module)?)?;
+    module.add_class::<LocalTable>()?;
+    module.add_class::<ServerTables>()?;
     module.add_class::<Group>()?;
     module.add_class::<Residuals>()?;
     module.add_class::<Client>()

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use tokio::sync::watch;
+use windlass_common::embedding::Lookup;
 use windlass_common::ids::{Examples, ServerId, ShardId, Step, WorkerId};
 use windlass_common::plan::{Codecs, Plan, PlanError};
 use windlass_common::slice_map::{SliceMap, SliceValues};
@@ -257,6 +258,37 @@ impl SnapshotReader {
             (None, Some(seen)) => seen,
             (next, _) => SnapshotSeen::Skipped { next: next.flatten() },
         })
+    }
+
+    /// Looks up rows as they were at a point that has been [pulled](Self::pull). Returns `None` if a shard has dropped
+    /// that point since. Only the tables of built-in models are retained. Not cancel safe.
+    ///
+    /// # Errors
+    /// If a server is gone or has said nothing for [`Patience::silence`].
+    pub async fn lookup(
+        &mut self,
+        point: u64,
+        lookup: &Lookup,
+    ) -> Result<Option<Vec<Vec<f32>>>, ClientError> {
+        let envelope = self.envelope;
+        let of_shards = (0..).map(ShardId).zip(&mut self.links).map(|(shard, link)| async move {
+            let mut rows = Vec::new();
+            for (request, floats) in lookup.requests(shard) {
+                link.send(envelope, Body::LookupSnapshot { point, request: request.clone() }).await?;
+                match link.next().await? {
+                    Body::Rows { payload_bytes } if payload_bytes == 4 * *floats as u64 => {}
+                    Body::NoSnapshot { .. } => return Ok(None),
+                    Body::Rejected { reason, .. } => return Err(ClientError::Rejected(reason)),
+                    other => return Err(ClientError::protocol(shard, brief(&other))),
+                }
+                let start = rows.len();
+                rows.resize(start + floats, 0.0);
+                link.receive_rows(&mut rows[start..]).await?;
+            }
+            Ok(Some(rows))
+        });
+        let replies: Option<Vec<_>> = try_join_all(of_shards).await?.into_iter().collect();
+        Ok(replies.map(|replies| lookup.assemble(&replies)))
     }
 }
 

@@ -145,6 +145,7 @@ fn status() -> Status {
         unwritten: String::new(),
         waiting: String::new(),
         advice: Vec::new(),
+        tables: Vec::new(),
     }
 }
 

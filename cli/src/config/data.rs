@@ -176,6 +176,7 @@ impl RunConfig {
         plan.model = Model {
             updates: model.updates.clone(),
             untrained: model.untrained.clone(),
+            tables: model.tables.clone(),
             ..Model::new(OWN_MODEL, model.variables.clone())
         };
         Ok(())

@@ -1,8 +1,10 @@
 //! Describes a model that is not built in, as a script or the `--variable` flags declare it.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use serde::{Deserialize, Deserializer};
+use windlass_common::embedding::TableSpec;
 use windlass_common::exit::Exit;
 use windlass_common::layout::{Initial, VALUES_MAX, Variable};
 use windlass_common::plan::{Plan, Share, UpdateRule};
@@ -16,6 +18,10 @@ pub(crate) struct ModelSpec {
     /// The parameter tensors, in order.
     #[serde(deserialize_with = "names_and_shapes")]
     pub(crate) variables: Vec<Variable>,
+    /// The embedding tables, in order.
+    pub(crate) tables: Vec<TableSpec>,
+    /// The file with their initial rows, if the script sends its parameters.
+    pub(crate) tables_file: Option<PathBuf>,
     /// Examples per epoch; 0 if unknown.
     pub(crate) examples: u64,
     /// The script's optimizer, if the servers run it.
@@ -97,7 +103,10 @@ impl ModelSpec {
             None if self.untrained != stored.untrained => {
                 "the script's frozen parameters differ from the run's".into()
             }
-            None => return Ok(()),
+            None => match stored.first_table_difference(&self.tables) {
+                Some((in_run, in_script)) => format!("the run has {in_run}, but the script has {in_script}"),
+                None => return Ok(()),
+            },
         };
         Err(Failure::new(Exit::Run, format!("cannot resume with a different model: {difference}"))
             .with_hint("build the same model as before, or start a new run"))

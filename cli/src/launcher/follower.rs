@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use windlass_common::exit::Exit;
-use windlass_common::plan::{Plan, final_checkpoint_timeout_s};
+use windlass_common::plan::Plan;
 use windlass_transport::Role;
 
 use super::children::Exited;
@@ -65,8 +65,8 @@ pub(crate) async fn follow(
         processes.children.wait_all(EXIT_TIMEOUT).await;
     }
     // Without a shared directory, only the script knows the size of the model.
-    let declared = processes.script.as_ref().map_or(0, Script::declared_parameters);
-    let checkpoint_s = plan.final_checkpoint_timeout_s().max(final_checkpoint_timeout_s(declared));
+    let declared = processes.script.as_ref().map_or(0, Script::final_checkpoint_timeout_s);
+    let checkpoint_s = plan.final_checkpoint_timeout_s().max(declared);
     let grace = Duration::from_secs(checkpoint_s) + GRACE_PERIOD;
     if let Some(names) = processes.children.terminate(grace, interrupts.next()).await {
         remark(&format!("killed {names}, which did not exit after SIGTERM"));

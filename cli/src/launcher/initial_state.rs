@@ -1,8 +1,8 @@
 //! Gives the servers the parameters that a run starts from, in the form of a checkpoint.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use windlass_checkpoint::Content;
+use windlass_checkpoint::{Content, TablesReader, tables_path};
 use windlass_common::exit::Exit;
 use windlass_common::ids::{Examples, Step};
 use windlass_common::plan::Plan;
@@ -20,31 +20,31 @@ pub(super) const PREVIOUS_MODEL_FILE: &str = "model-before.safetensors";
 /// What the first checkpoint of a launch holds.
 #[derive(Debug)]
 pub(super) enum InitialState {
-    /// The parameters from a model file.
-    Saved(Vec<f32>),
-    /// The parameters and the opaque state that a script has sent.
-    Declared(Spool),
+    /// The parameters from a model file, and the file with its embedding tables.
+    Saved(Vec<f32>, Option<PathBuf>),
+    /// The parameters and the opaque state that a script has sent, and the file with its embedding tables.
+    Declared(Spool, Option<PathBuf>),
 }
 
 impl InitialState {
     /// Converts a saved model's parameters to the scaled features that the run trains on.
-    fn of_saved(mut parameters: Vec<f32>, plan: &Plan) -> Self {
+    fn of_saved(mut parameters: Vec<f32>, file: &Path, plan: &Plan) -> Self {
         plan.result_schema().begin(&plan.model.variables, &mut parameters);
-        Self::Saved(parameters)
+        Self::Saved(parameters, plan.has_tables().then(|| tables_path(file)))
     }
 
     /// The parameters and the state.
     fn contents(&self) -> std::io::Result<[Content<'_>; 2]> {
         match self {
-            Self::Saved(parameters) => Ok([Content::floats(parameters), Content::Memory(&[])]),
-            Self::Declared(spool) => spool.contents(),
+            Self::Saved(parameters, _) => Ok([Content::floats(parameters), Content::Memory(&[])]),
+            Self::Declared(spool, _) => spool.contents(),
         }
     }
 }
 
 /// Loads a saved model.
 pub(super) fn load(file: &Path, plan: &Plan) -> Outcome<InitialState> {
-    Ok(InitialState::of_saved(model_file::load(file, plan)?, plan))
+    Ok(InitialState::of_saved(model_file::load(file, plan)?, file, plan))
 }
 
 /// Makes a new run start from this state.
@@ -82,10 +82,14 @@ pub(super) fn extend_finished_run(
     let (result, previous) = (directory.join(MODEL_FILE), directory.join(PREVIOUS_MODEL_FILE));
     let initial = match loaded {
         Some(loaded) => loaded,
-        None => InitialState::of_saved(model_file::load_trained(&result, plan)?, plan),
+        None => InitialState::of_saved(model_file::load_trained(&result, plan)?, &result, plan),
     };
     write(&initial, directory, checkpoints, plan, Progress { examples, steps, abandoned, rounds })?;
     std::fs::rename(&result, &previous)
+        .and_then(|()| match plan.has_tables() {
+            true => std::fs::rename(tables_path(&result), tables_path(&previous)),
+            false => Ok(()),
+        })
         .and_then(|()| windlass_checkpoint::sync_parent(&previous))
         .or_fail(Exit::System, format!("could not write {}", previous.display()))
 }
@@ -100,6 +104,17 @@ fn write(
     let default = directory.join(CHECKPOINTS).display().to_string();
     let problem = "could not write the initial parameters for the servers";
     let [parameters, state] = initial.contents().or_fail(Exit::System, problem)?;
-    begin_with(directory, checkpoints.unwrap_or(&default), plan, parameters, state, progress)
+    let (InitialState::Saved(_, tables_file) | InitialState::Declared(_, tables_file)) = initial;
+    let reader;
+    let tables = match tables_file {
+        Some(file) => {
+            let unreadable = || format!("could not load the embedding tables from {}", file.display());
+            reader = TablesReader::open(file).or_fail(Exit::Input, unreadable())?;
+            let parts: Result<_, _> = plan.model.tables.iter().map(|spec| reader.part(spec)).collect();
+            parts.or_fail(Exit::Input, unreadable())?
+        }
+        None => Vec::new(),
+    };
+    begin_with(directory, checkpoints.unwrap_or(&default), plan, parameters, state, tables, progress)
         .or_fail(Exit::System, problem)
 }

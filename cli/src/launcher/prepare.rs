@@ -214,7 +214,10 @@ async fn resume(
 
 fn split(declared: Option<Declared>) -> (Option<ModelSpec>, Option<InitialState>) {
     match declared {
-        Some(Declared { spec, initial }) => (Some(spec), initial.map(InitialState::Declared)),
+        Some(Declared { spec, initial }) => {
+            let initial = initial.map(|spool| InitialState::Declared(spool, spec.tables_file.clone()));
+            (Some(spec), initial)
+        }
         None => (None, None),
     }
 }

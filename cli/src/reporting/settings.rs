@@ -261,7 +261,7 @@ impl List {
         self.of(SettingKind::Cluster).add_unless("compute-threads", compute_threads, 1);
     }
 
-    fn model(&mut self, Model { name, variables, updates: _, untrained }: &Model, summary: &Summary) {
+    fn model(&mut self, Model { name, variables, updates: _, untrained, tables }: &Model, summary: &Summary) {
         if name == OWN_MODEL {
             // A script names its arrays differently in federated modes, so only their shapes count.
             let shapes = Vec::from_iter(variables.iter().map(|variable| &variable.shape));
@@ -273,6 +273,8 @@ impl List {
         } else {
             self.add("model", name);
         }
+        let tables = (!tables.is_empty()).then(|| format!("{} ({})", tables.len(), digest(tables)));
+        self.add_some("embedding tables", tables);
         let command = Vec::from_iter(summary.launcher.command.iter().map(|word| shell::word(word))).join(" ");
         self.add_unless("command", command.as_str(), "");
         self.add_some("script hash", summary.launcher.script_hash.as_ref());

@@ -192,7 +192,11 @@ impl Checkpoint {
             let checked = reader.check(&mut states);
             reader.scan([], |_, _, _| {}).and(checked)?;
         }
-        Ok(())
+        self.manifest.row_files().try_for_each(|file| file.verify(self.store()))
+    }
+
+    pub(crate) fn store(&self) -> &dyn Store {
+        &*self.store
     }
 
     /// Opens one of the manifest's files.

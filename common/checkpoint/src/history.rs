@@ -103,8 +103,8 @@ pub fn list(store: &dyn Store) -> Result<Vec<Listed>, StoreError> {
 }
 
 fn summary(manifest: &Manifest, there: &BTreeSet<String>) -> Result<Summary, Damage> {
-    if let Some(file) = manifest.files.iter().find(|file| !there.contains(&file.name)) {
-        return Err(Damage::Missing { file: file.name.clone() });
+    if let Some(name) = manifest.file_names().find(|&name| !there.contains(name)) {
+        return Err(Damage::Missing { file: name.to_owned() });
     }
     Ok(Summary {
         files: manifest.files.len(),

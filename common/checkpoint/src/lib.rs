@@ -4,7 +4,7 @@
 //! A checkpoint is a folder `checkpoint-00000012` with one safetensors file per shard and a `manifest`. The
 //! manifest is written last: before it is there, the checkpoint does not exist. It names every file with its
 //! length and checksum, and has a checksum of its own, so that a file that was torn, lost or changed is
-//! noticed.
+//! noticed. With embedding tables, a shard has a second file for its rows.
 //!
 //! Nothing here knows what a shard does or what travels on the network.
 
@@ -26,9 +26,13 @@ mod model_writer;
 mod name;
 #[cfg(feature = "object-store")]
 mod remote;
+mod row_file;
 mod shard_file;
 mod shard_reader;
 mod store;
+mod tables;
+mod tables_reader;
+mod tables_writer;
 
 pub use checkpoint::{Checkpoint, Cut, Kind, Request};
 pub use content::{Content, Pieces};
@@ -43,7 +47,10 @@ pub use model_writer::{ModelWriter, NAMES, write_model};
 pub use name::{folder, manifest_file, parts, shard_file};
 #[cfg(feature = "object-store")]
 pub use remote::ObjectStore;
+pub use row_file::{RowFile, TableEntry, TablePart, write_rows};
 pub use shard_file::{
     LeftPart, ShardFile, SliceEntry, SlicePart, write_shard, write_shard_with_script_state,
 };
 pub use store::{Store, StoredFile, open};
+pub use tables_reader::TablesReader;
+pub use tables_writer::{ExportedTable, TablesWriter, tables_path};

@@ -1,6 +1,6 @@
 //! Writes and reads the manifest, which makes a folder a checkpoint.
 //!
-//! The file is one line `windlass checkpoint 2 <bytes of the body> <XXH3 of the body, 128 bits in
+//! The file is one line `windlass checkpoint 3 <bytes of the body> <XXH3 of the body, 128 bits in
 //! hexadecimal>`, then the body in JSON. Only the exact line that would be written for a body is accepted.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,13 +9,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Damage, StoreError};
 use crate::name;
+use crate::row_file::RowFile;
 use crate::shard_file::{ShardFile, SliceEntry, hex};
 use crate::store::Store;
 
 const MAGIC: &str = "windlass checkpoint ";
 /// The number of the format. It is raised when the files or the meaning of a field change.
-const FORMAT: u64 = 2;
-/// The oldest format that is read. It has no script state.
+const FORMAT: u64 = 3;
+/// The oldest format that is read. It has no script state, and format 2 has no embedding tables.
 const FORMAT_MIN: u64 = 1;
 
 /// The run and state that a checkpoint belongs to, and its files.
@@ -60,7 +61,17 @@ impl Manifest {
 
     /// The bytes of all shards' files.
     pub fn bytes(&self) -> u64 {
-        self.files.iter().fold(0, |sum, file| sum.saturating_add(file.bytes))
+        let rows = self.row_files().map(|file| file.bytes);
+        self.files.iter().map(|file| file.bytes).chain(rows).fold(0, u64::saturating_add)
+    }
+
+    /// The names of all shards' files.
+    pub fn file_names(&self) -> impl Iterator<Item = &str> {
+        self.files.iter().map(|file| &*file.name).chain(self.row_files().map(|file| &*file.name))
+    }
+
+    pub(crate) fn row_files(&self) -> impl Iterator<Item = &RowFile> {
+        self.files.iter().flat_map(|file| &file.rows)
     }
 
     /// The length of the script's state, in bytes.
@@ -112,6 +123,12 @@ impl Manifest {
             if file.name != right {
                 let why =
                     format!("the file of shard {} is named {:?}, expected {right}", file.shard, file.name);
+                return Err(Damage::malformed(&manifest, why));
+            }
+            if let Some(rows) =
+                file.rows.as_ref().filter(|rows| rows.name != name::row_file(self.number, file.shard))
+            {
+                let why = format!("the rows of shard {} cannot be in {:?}", file.shard, rows.name);
                 return Err(Damage::malformed(&manifest, why));
             }
             if !shards.insert(file.shard) {

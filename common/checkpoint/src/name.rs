@@ -15,6 +15,11 @@ pub fn shard_file(number: u64, shard: u32) -> String {
     format!("{}/shard-{shard:03}.safetensors", folder(number))
 }
 
+/// The file with the rows of a shard in it.
+pub(crate) fn row_file(number: u64, shard: u32) -> String {
+    format!("{}/shard-{shard:03}.rows", folder(number))
+}
+
 /// The file that makes a folder a checkpoint.
 pub fn manifest_file(number: u64) -> String {
     format!("{}/{MANIFEST}", folder(number))

@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::Xxh3;
 use crate::checkpoint::Kind;
 use crate::content::Content;
 use crate::error::StoreError;
+use crate::row_file::RowFile;
 use crate::store::Store;
 use crate::{header, name};
 
@@ -77,6 +78,9 @@ pub struct ShardFile {
     /// The length of its part of the script's state. The parts of all files, in order, are the whole state.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub script_bytes: u64,
+    /// The file with its part of the embedding tables.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rows: Option<RowFile>,
 }
 
 fn is_zero(number: &u64) -> bool {
@@ -152,7 +156,7 @@ pub fn write_shard_with_script_state(
         updates: slice.updates,
     };
     let slices = slices.iter().map(entry).collect();
-    Ok(ShardFile { name, shard, bytes, xxh3, slices, script_bytes: script_state.bytes() })
+    Ok(ShardFile { name, shard, bytes, xxh3, slices, script_bytes: script_state.bytes(), rows: None })
 }
 
 /// Writes vectors as a safetensors file. Returns its length and its checksum.

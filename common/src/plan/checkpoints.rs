@@ -51,9 +51,9 @@ fn read_keep<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u32, D
 }
 
 /// The seconds that an interrupted run gets for its final checkpoint. That is enough to save a model with this many
-/// parameters and Adam's state at 30 MB/s.
-pub fn final_checkpoint_timeout_s(parameters: u64) -> u64 {
-    10 + parameters / 2_500_000
+/// parameters and Adam's state at 30 MB/s. Embedding tables, whose size is not known in advance, get ten minutes more.
+pub fn final_checkpoint_timeout_s(parameters: u64, has_tables: bool) -> u64 {
+    10 + parameters / 2_500_000 + if has_tables { 600 } else { 0 }
 }
 
 impl Default for Checkpoints {

@@ -13,6 +13,7 @@ mod process_group;
 mod schema;
 mod share;
 mod study;
+mod tables;
 
 use serde::{Deserialize, Serialize};
 
@@ -38,6 +39,7 @@ pub use study::{SITES_MAX, Study};
 
 use crate::codec::{Codec, Patch};
 use crate::cohort::ClientAssignment;
+use crate::embedding::TableSpec;
 use crate::ids::{Examples, Step, WorkerId};
 use crate::layout::{Layout, LayoutError, Variable};
 use crate::optimizer::Optimizer;
@@ -292,12 +294,21 @@ pub struct Model {
     /// A digest of parameters that are not trained, which all workers must have alike; empty if there are none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub untrained: String,
+    /// Its embedding tables.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tables: Vec<TableSpec>,
 }
 
 impl Model {
     /// A model all of whose variables are updated alike.
     pub fn new(name: impl Into<String>, variables: Vec<Variable>) -> Self {
-        Self { name: name.into(), variables, updates: Vec::new(), untrained: String::new() }
+        Self {
+            name: name.into(),
+            variables,
+            updates: Vec::new(),
+            untrained: String::new(),
+            tables: Vec::new(),
+        }
     }
 
     /// Compares the model's tensors with these names and shapes, in order. Describes the first pair that differs,
@@ -353,6 +364,8 @@ pub enum PlanError {
     Format { found: u32 },
     #[error("{}", range_message(flag, found, possible))]
     Range { flag: &'static str, found: String, possible: String },
+    #[error("the embedding table `{name}` {problem}")]
+    Table { name: String, problem: String },
     #[error(transparent)]
     Layout(#[from] LayoutError),
     #[error(transparent)]
@@ -486,11 +499,8 @@ impl Plan {
     /// # Errors
     /// If the model cannot be placed. That of a checked plan can.
     pub fn placement(&self) -> Result<Placement, PlanError> {
-        Ok(Placement::on_servers(
-            &self.layout()?,
-            self.cluster.shard_servers(),
-            self.cluster.shards_per_server,
-        )?)
+        let place = if self.has_tables() { Placement::allowing_empty_shards } else { Placement::on_servers };
+        Ok(place(&self.layout()?, self.cluster.shard_servers(), self.cluster.shards_per_server)?)
     }
 
     /// What ends the training.
@@ -509,7 +519,7 @@ impl Plan {
 
     /// The [`final_checkpoint_timeout_s`] of this model.
     pub fn final_checkpoint_timeout_s(&self) -> u64 {
-        final_checkpoint_timeout_s(self.model.variables.iter().map(Variable::len).sum())
+        final_checkpoint_timeout_s(self.model.variables.iter().map(Variable::len).sum(), self.has_tables())
     }
 
     /// Whether the servers retain the parameters at evaluation points, which begin with the initial ones.

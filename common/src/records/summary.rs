@@ -21,6 +21,9 @@ pub struct Summary {
     pub mode: String,
     /// The name of the model.
     pub model: String,
+    /// The final size of each embedding table.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub tables: Vec<crate::wire::TableStatus>,
     /// Whether the run reached its goal.
     pub completed: bool,
     /// Why the run ended, for people to read.

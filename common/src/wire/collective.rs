@@ -5,6 +5,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::rows::RowGradients;
 use crate::codec::{Codec, Patch};
 use crate::ids::{GroupId, ShardId, Stage, Step, WorkerId};
 use crate::kernels::elementwise::{Element, Reduction};
@@ -74,6 +75,8 @@ pub enum Operation {
     /// As `Gather`, but every member knows that `senders` of them send this many bytes each. The call therefore takes
     /// one round trip less, and a sender does not get its own bytes back.
     Copy { bytes: u64, senders: u32, receivers: Option<Vec<WorkerId>> },
+    /// Every shard gets one chunk, and updates its embedding tables with the sum of the members' row gradients.
+    UpdateRows,
 }
 
 impl Operation {
@@ -95,7 +98,7 @@ impl Operation {
             Self::Gather { receivers } | Self::Combine { receivers, .. } | Self::Copy { receivers, .. } => {
                 receivers.as_ref().is_none_or(|receivers| receivers.contains(&worker))
             }
-            Self::Mean { .. } => true,
+            Self::Mean { .. } | Self::UpdateRows => true,
         }
     }
 
@@ -103,7 +106,7 @@ impl Operation {
     pub fn forwards(&self, sender: WorkerId, receiver: WorkerId) -> bool {
         match self {
             Self::Mean { .. } | Self::Gather { .. } => true,
-            Self::Combine { .. } => false,
+            Self::Combine { .. } | Self::UpdateRows => false,
             Self::Copy { .. } => sender != receiver,
         }
     }
@@ -153,6 +156,8 @@ pub struct Chunk {
     pub is_finite: bool,
     pub segments: Vec<Segment>,
     pub opaque: Opaque,
+    /// Only in [`Operation::UpdateRows`].
+    pub rows: Vec<RowGradients>,
     /// Only in chunk 0.
     pub work: Option<CallWork>,
     /// The step that the worker is at, for profiles.
@@ -209,6 +214,8 @@ impl Chunk {
             format!("the tag has {} bytes, over the limit of {TAG_BYTES_MAX}", tag.len())
         } else if self.weight != 0.0 && !WEIGHT_RANGE.contains(&self.weight) {
             format!("the weight is {}, but it must be 0 or from 1e-30 to 1e30", self.weight)
+        } else if !self.rows.is_empty() && (*operation != Operation::UpdateRows || self.window > 1) {
+            "only the single chunk of a row update may have row gradients".to_owned()
         } else if self.window > WINDOW_MAX {
             format!("the window has {} chunks, over the limit of {WINDOW_MAX}", self.window)
         } else if self.segments.len() > SEGMENTS_MAX
@@ -299,6 +306,7 @@ mod tests {
                 work: None,
                 step: Step(0),
                 timeout_us: None,
+                rows: Vec::new(),
             };
             chunk.check(WorkerId(0), Codecs::default()).is_ok()
         };

@@ -9,13 +9,14 @@ use super::collective::{CallId, Chunk, ChunkResult};
 use super::profile::Profile;
 use super::reject::Reject;
 use super::replica::{LogEntry, Replicas};
+use super::rows::{RowGradients, RowRequest, TableBlock, TableStatus};
 use super::script::{Answer, PublicationId, Question, StageInfo, WorkCounts};
 use super::status::{Status, Traffic};
 use crate::codec::Codec;
 use crate::exit::FailureKind;
 use crate::ids::{
     ClientId, Examples, Incarnation, Lineage, MembershipVersion, RunId, Sequence, ServerId, ShardId, Stage,
-    Step, Version, WorkerId,
+    Step, TableId, Version, WorkerId,
 };
 use crate::records::Overruns;
 
@@ -150,6 +151,8 @@ pub enum Body {
     Pull(Pull),
     /// Asks for the values at an evaluation point.
     PullSnapshot { point: u64 },
+    /// Asks for rows as they were at an evaluation point that has been reached.
+    LookupSnapshot { point: u64, request: RowRequest },
     /// The residual of a client, for a checkpoint. The payload holds every slice of the shard in order, as
     /// f32.
     Residual { checkpoint: u64, client: ClientId, payload_bytes: u64 },
@@ -175,6 +178,17 @@ pub enum Body {
     Fetch(super::Fetch),
     /// The answer to that, with a payload like that of [`Body::Upload`].
     Fetched { publication: PublicationId, state_bytes: u64, payload_bytes: u64 },
+    /// Asks for the rows that the worker computes this step on.
+    Lookup { step: Step, request: RowRequest },
+    /// The answer to a lookup. The payload holds the rows as f32.
+    Rows { payload_bytes: u64 },
+    /// Asks for the shard's whole part of an embedding table.
+    FetchTable { table: TableId },
+    /// All blocks of that table have been sent.
+    TableSent,
+    /// A piece of a shard's embedding table. It belongs to the next upload, log entry, final report or
+    /// [`Body::TableSent`] on its stream.
+    TableBlock { shard: ShardId, table: TableId, block: TableBlock },
 
     // From the primary of a shard to its standby, on a stream of its own, and back.
     /// The first frame of the stream: the shard, and the number of this replication log within the lineage.
@@ -274,6 +288,8 @@ pub struct Push {
     pub codec: Codec,
     /// The slices in the payload, in this order. Each slice of the shard is there once.
     pub parts: Vec<Part>,
+    /// The gradients for the shard's rows, in the order of their tables.
+    pub rows: Vec<RowGradients>,
     /// Length of the payload.
     pub payload_bytes: u64,
 }
@@ -530,8 +546,10 @@ pub struct ShardReport {
     pub queue: u32,
     /// Pushes held for a step.
     pub held: u32,
-    /// Bytes of its values, optimizer state, held pushes and snapshots.
+    /// Bytes of its values, optimizer state, embedding tables, held pushes and snapshots.
     pub bytes: u64,
+    /// Its part of each embedding table.
+    pub tables: Vec<TableStatus>,
     /// Pulls that are parked.
     pub parked: u32,
     /// The first of the parked pulls: the worker, the step, and what it waits for.

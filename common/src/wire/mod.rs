@@ -5,6 +5,7 @@ mod message;
 mod profile;
 mod reject;
 mod replica;
+mod rows;
 mod script;
 mod status;
 mod study;
@@ -27,6 +28,10 @@ pub use message::{
 pub use profile::{Activity, Profile, Source, Span, Times};
 pub use reject::Reject;
 pub use replica::{Clock, LogEntry, LoggedPush, Previous, Replicas, ShardCopy, StateSize};
+pub use rows::{
+    LOOKUP_FLOATS_MAX, PUSH_ROW_BYTES_MAX, RowGradients, RowRequest, STEP_ROW_BYTES_MAX, TableBlock,
+    TableStatus,
+};
 pub use script::{
     Answer, Fetch, ModelVariable, POST_KEY_BYTES_MAX, POST_KEYS_MAX, POST_VALUE_BYTES_MAX, POSTS_BYTES_MAX,
     PublicationId, Question, RankNotice, STATE_BYTES_MAX, StageInfo, WorkCounts,
@@ -40,8 +45,8 @@ pub use study::{
 };
 
 /// The version of the messages. A program of another version is refused for that.
-pub const PROTOCOL: u16 = 28;
-/// Longest header, in bytes. A plan with the most variables fits.
+pub const PROTOCOL: u16 = 29;
+/// Longest header, in bytes, apart from [its rows](Body::row_bytes). A plan with the most variables fits.
 pub const HEADER_BYTES_MAX: usize = 32 << 20;
 
 /// Why a header cannot be used.
@@ -95,7 +100,7 @@ impl Header {
         let taken = std::mem::take(bytes);
         *bytes = rkyv::api::high::to_bytes_in::<_, rancor::Error>(self, taken)
             .map_err(|e| WireError::Invalid(e.to_string()))?;
-        if bytes.len() > HEADER_BYTES_MAX {
+        if bytes.len() > HEADER_BYTES_MAX + self.body.row_bytes() {
             return Err(WireError::TooLong { found: bytes.len() });
         }
         Ok(())
@@ -109,6 +114,14 @@ impl Header {
         if bytes.len() > HEADER_BYTES_MAX {
             return Err(WireError::TooLong { found: bytes.len() });
         }
+        Self::decode_with_rows(bytes)
+    }
+
+    /// As [`decode`](Self::decode), for a stream that carries rows, and limits the length of its headers itself.
+    ///
+    /// # Errors
+    /// If it is no valid message, or of another protocol.
+    pub fn decode_with_rows(bytes: &[u8]) -> Result<Self, WireError> {
         let archived = rkyv::access::<message::ArchivedHeader, rancor::Error>(bytes)
             .map_err(|e| WireError::Invalid(first_line(&e.to_string())))?;
         let protocol = archived.protocol.to_native();
@@ -135,6 +148,19 @@ impl Body {
         text.chars().take_while(char::is_ascii_alphabetic).collect()
     }
 
+    /// Bytes of ids and row gradients in the header. They are metered like a payload.
+    pub fn row_bytes(&self) -> usize {
+        match self {
+            Self::Push { push, .. } => RowGradients::bytes(&push.rows),
+            Self::Chunk(chunk) => RowGradients::bytes(&chunk.rows),
+            Self::Lookup { request, .. } => size_of_val(&request.ids[..]),
+            Self::LogEntry { log_entry, .. } => {
+                log_entry.pushes().iter().map(|logged| RowGradients::bytes(&logged.push.rows)).sum()
+            }
+            _ => 0,
+        }
+    }
+
     /// Bytes of payload that follow the header.
     pub fn payload_bytes(&self) -> u64 {
         match self {
@@ -146,7 +172,9 @@ impl Body {
             Self::Residual { payload_bytes, .. } | Self::RestoreResidual { payload_bytes, .. } => {
                 *payload_bytes
             }
-            Self::Registry(Registry::Model { payload_bytes }) => *payload_bytes,
+            Self::Rows { payload_bytes } | Self::Registry(Registry::Model { payload_bytes }) => {
+                *payload_bytes
+            }
             Self::LogEntry { log_entry, .. } => log_entry.payload_bytes(),
             Self::Report { report: Report::Final { payload_bytes, .. }, .. } => *payload_bytes,
             _ => 0,
@@ -186,6 +214,7 @@ mod tests {
             codec: Codec::F32,
             parts: vec![Part { slice: 0, values: 640 }, Part { slice: 1, values: 10 }],
             payload_bytes: 2600,
+            rows: Vec::new(),
         };
         let pull = Pull {
             step: Step(10),

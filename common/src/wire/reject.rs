@@ -144,6 +144,9 @@ pub enum Reject {
     /// A call breaks a limit, or is not possible at this point of the run.
     #[error("{reason}")]
     InvalidCall { reason: String },
+    /// Ids or row gradients do not fit the shard's embedding tables.
+    #[error("{reason}")]
+    InvalidRows { reason: String },
     /// The organizer has removed the site from the study. Give up.
     #[error("this site has been revoked")]
     Revoked,

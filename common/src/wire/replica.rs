@@ -12,7 +12,7 @@ use super::script::PublicationId;
 use crate::ids::{Examples, Incarnation, MembershipVersion, ServerId, Stage, Step, Version, WorkerId};
 
 /// An entry of the replication log: what happened on the primary, in order. The standby repeats it. Floats
-/// follow as payload.
+/// follow as payload. The embedding tables of `Whole` and `Assign` are sent ahead of them, in blocks.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum LogEntry {
     /// The whole state of the shard. The payload has for each slice the values and the optimizer's vectors,
@@ -42,6 +42,15 @@ impl LogEntry {
         match self {
             Self::Held(logged) | Self::Push { logged, is_compensated: false, .. } => Some(&mut logged.push),
             _ => None,
+        }
+    }
+
+    /// The pushes in this entry.
+    pub fn pushes(&self) -> &[LoggedPush] {
+        match self {
+            Self::Held(logged) | Self::Push { logged, .. } => std::slice::from_ref(logged),
+            Self::Step { pushes, .. } => pushes,
+            _ => &[],
         }
     }
 

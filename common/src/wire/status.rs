@@ -9,6 +9,7 @@ use std::fmt;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::message::{Meter, Wait};
+use super::rows::TableStatus;
 use super::study::SiteStatus;
 use crate::ids::{
     Examples, Incarnation, Lineage, MembershipVersion, ServerId, ShardId, Step, Version, WorkerId,
@@ -47,6 +48,9 @@ pub struct Status {
     pub sites: Vec<SiteStatus>,
     /// The shards that have reported, ordered by number.
     pub shards: Vec<ShardStatus>,
+    /// The embedding tables, summed over those shards.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tables: Vec<TableStatus>,
     /// Requests that have waited for others for a second or more, ordered by shard and worker.
     pub blocked: Vec<Blocked>,
     pub checkpoints: CheckpointStatus,

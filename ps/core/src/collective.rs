@@ -14,7 +14,7 @@ use windlass_common::blob::Blob;
 use windlass_common::ids::{Step, WorkerId};
 use windlass_common::plan::Codecs;
 use windlass_common::wire::{
-    CallId, CallWork, Chunk, ChunkResult, OnFinished, Operation, Reject, Signals, Wait,
+    CallId, CallWork, Chunk, ChunkResult, OnFinished, Operation, Reject, RowGradients, Signals, Wait,
 };
 
 pub(crate) use combine::decode;
@@ -59,6 +59,12 @@ impl Complete {
             Some((worker, own.chunk.call.id.sequence, own.chunk.work?))
         };
         self.0.iter().filter_map(work)
+    }
+
+    /// The members' row gradients in order of rank, if the call updates rows.
+    pub(crate) fn row_gradients(&self) -> Option<impl Iterator<Item = &[RowGradients]>> {
+        let is_update = self.0.values().next()?.chunk.call.operation == Operation::UpdateRows;
+        is_update.then(|| self.0.values().map(|own| &own.chunk.rows[..]))
     }
 }
 
@@ -323,7 +329,9 @@ impl GroupCalls {
     /// The bytes of contributions and results that are held.
     pub(crate) fn bytes(&self) -> u64 {
         let open = self.open.values().flat_map(BTreeMap::values);
-        let open: usize = open.map(|own| 4 * own.elements.len() + own.opaque.len()).sum();
+        let open: usize = open
+            .map(|own| 4 * own.elements.len() + own.opaque.len() + RowGradients::bytes(&own.chunk.rows))
+            .sum();
         let outcomes = self.retained.values().flatten();
         let outcomes = outcomes.filter_map(|(position, outcome)| Some((position, outcome.as_ref().ok()?)));
         let outcomes: BTreeMap<_, _> = outcomes.collect();

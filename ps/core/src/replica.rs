@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use windlass_common::embedding::Tables;
 use windlass_common::ids::{Lineage, RunId, ShardId};
 use windlass_common::plan::Plan;
 use windlass_common::wire::{LogEntry, Report};
@@ -182,7 +183,7 @@ impl<B: PushedGradient> Standby<B> {
         self.lineage
     }
 
-    /// Applies a log entry with its floats, and returns the number to confirm.
+    /// Applies a log entry with its floats and the tables that came ahead of it, and returns the number to confirm.
     ///
     /// # Errors
     /// If the entry is of another lineage, if one before it is missing, or if the copy is not equal to its
@@ -194,6 +195,7 @@ impl<B: PushedGradient> Standby<B> {
         number: u64,
         entry: LogEntry,
         floats: B,
+        tables: Tables,
     ) -> Result<u64, Refused> {
         if lineage != self.lineage {
             return Err(Refused::Lineage { shard: self.id, current: self.lineage, found: lineage });
@@ -206,11 +208,11 @@ impl<B: PushedGradient> Standby<B> {
             (LogEntry::Whole(whole), _) => {
                 self.is_full = false;
                 let of = (self.run, self.lineage, self.id);
-                self.shard = Some(Shard::copied(plan, of, *whole, floats.floats())?);
+                self.shard = Some(Shard::copied(plan, of, *whole, floats.floats(), tables)?);
             }
             (LogEntry::Full, Some(_)) => self.is_full = true,
             (entry, Some(shard)) => {
-                if let Err(error) = shard.follow(entry, floats) {
+                if let Err(error) = shard.follow(entry, floats, tables) {
                     (self.shard, self.is_full) = (None, false);
                     return Err(error.into());
                 }

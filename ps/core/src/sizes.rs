@@ -138,6 +138,7 @@ impl Cluster {
                             codec: Codec::F32,
                             parts: self.shards[shard].shape().parts.clone(),
                             payload_bytes: 4 * self.shards[shard].shape().values(),
+                            rows: Vec::new(),
                         };
                         let gradient = vec![0.5; self.shards[shard].shape().values() as usize];
                         self.request(shard, id, Some((push, gradient)), None);

@@ -3,7 +3,9 @@
 use std::path::Path;
 
 use anyhow::Context;
-use windlass_checkpoint::{Content, Manifest, SlicePart, write_manifest, write_shard_with_script_state};
+use windlass_checkpoint::{
+    Content, Manifest, SlicePart, TablePart, write_manifest, write_rows, write_shard_with_script_state,
+};
 use windlass_common::blob::even_part;
 use windlass_common::codec::Patch;
 use windlass_common::ids::{Examples, RunId, ShardId, Step, Version};
@@ -34,7 +36,7 @@ pub struct Progress {
 
 /// Makes a run directory one that can be resumed, with these values and this progress. `values` holds all
 /// variables of the plan's model end to end as f32, and `state` is the opaque state that a script fetches with them. The
-/// optimizer's state is reset.
+/// optimizer's state is reset. `tables` has each embedding table of the plan, whole.
 ///
 /// # Errors
 /// If the directory or the place for its checkpoints cannot be read or written.
@@ -44,6 +46,7 @@ pub fn begin_with(
     plan: &Plan,
     values: Content<'_>,
     state: Content<'_>,
+    tables: Vec<TablePart<'_>>,
     progress: Progress,
 ) -> anyhow::Result<()> {
     let store = windlass_checkpoint::open(checkpoints)?;
@@ -91,6 +94,8 @@ pub fn begin_with(
         let state = state.slice(part.start as u64..part.end as u64);
         files.push(write_shard_with_script_state(&*store, number, id.0, &parts, &[], state)?);
     }
+    // The rows may be in any order, so they go into one file, from which each shard picks its own.
+    files[0].rows = write_rows(&*store, number, 0, tables)?;
     let counted = match progress == Progress::default() {
         true => Counted::new(plan),
         false => recount(directory, plan, |number| reader::tally(&store, plan, number))?,

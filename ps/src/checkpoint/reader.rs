@@ -146,7 +146,8 @@ pub(crate) fn image(
     let residuals =
         if plan.codecs.push.is_biased() { left(&checkpoint, plan, shard)? } else { Residuals::new() };
     let script = script_state(&checkpoint, placement.shards(), shard).with_context(of)?;
-    Ok(Image { state, slices, residuals, script })
+    let tables = checkpoint.read_tables(&plan.model.tables, shard, placement.shards()).with_context(of)?;
+    Ok(Image { state, slices, residuals, script, tables })
 }
 
 /// This shard's part of the script's state in a checkpoint.

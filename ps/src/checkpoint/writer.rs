@@ -9,7 +9,7 @@ use std::thread;
 use crossbeam::channel::{self, Receiver, Sender, TrySendError};
 use serde::{Deserialize, Serialize};
 use windlass_checkpoint::{
-    Content, LeftPart, Manifest, Pruner, ShardFile, SlicePart, Store, StoreError, write_manifest,
+    Content, LeftPart, Manifest, Pruner, ShardFile, SlicePart, Store, StoreError, write_manifest, write_rows,
     write_shard_with_script_state,
 };
 use windlass_common::ids::{ClientId, ShardId, WorkerId};
@@ -173,7 +173,13 @@ impl Work {
             &left,
             Content::Memory(&image.script.part),
         )?;
-        let part = WrittenPart { file, state: image.state.clone() };
+        let rows = write_rows(
+            &*self.store,
+            checkpoint,
+            shard.0,
+            image.tables.iter().map(|(_, table)| table.into()).collect(),
+        )?;
+        let part = WrittenPart { file: ShardFile { rows, ..file }, state: image.state.clone() };
         Ok(serde_json::to_string(&part).expect("what a shard knows can be written as JSON"))
     }
 
@@ -183,7 +189,7 @@ impl Work {
             log.sync_data().map_err(|e| format!("could not sync the event log: {e}"))?;
         }
         write_manifest(&*self.store, manifest).map_err(|e| e.to_string())?;
-        let names = manifest.files.iter().map(|file| file.name.as_str());
+        let names = manifest.file_names();
         if let Some(name) = discard_if_incomplete(&*self.store, names).map_err(|error| error.to_string())? {
             return Err(format!("server 0 cannot see {name}; {SHARE_HINT}"));
         }

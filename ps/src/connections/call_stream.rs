@@ -1,4 +1,4 @@
-//! Serves one stream on which a worker makes collective calls, publishes or fetches.
+//! Serves one stream on which a worker makes collective calls, publishes, fetches or looks up rows.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -8,6 +8,7 @@ use bytes::Bytes;
 use rkyv::util::AlignedVec;
 use tokio::sync::mpsc;
 use windlass_common::blob::{Blob, even_part};
+use windlass_common::ids::ShardId;
 use windlass_common::wire::{Body, Envelope, Header, Reject, STATE_BYTES_MAX};
 use windlass_ps_core::SessionId;
 use windlass_ps_core::shard::{Event, Reply, ScriptRequest, ScriptRequestKind, ScriptState, Upload};
@@ -15,6 +16,8 @@ use windlass_transport::{Connection, FrameReceiver, FrameSender, Role, bytes_of}
 
 use crate::connections::error::SessionError;
 use crate::connections::permissions::{check_site, forbidden};
+use crate::connections::reply_payload::encode_rows;
+use crate::connections::table_blocks::send_tables;
 use crate::shard::ShardHandle;
 use crate::shard::message::PendingReply;
 
@@ -37,7 +40,7 @@ pub(crate) async fn serve(
     let (replies, outgoing) = mpsc::channel(REPLIES_MAX);
     let peer = connection.peer();
     shard.attach(session, replies.clone(), connection);
-    let mut writing = Box::pin(write(envelope, sender, outgoing));
+    let mut writing = Box::pin(write((envelope, shard.intake.shape.shard), sender, outgoing));
     let mut reader = Reader { session, peer, is_study, receiver, shard, shards };
     let result = {
         let mut reading = pin!(reader.run());
@@ -70,8 +73,10 @@ struct Reader {
 impl Reader {
     async fn run(&mut self) -> Result<(), SessionError> {
         let mut buffer = AlignedVec::new();
-        while let Some(bytes) = self.receiver.header(HEADER_BYTES_MAX, &mut buffer).await? {
-            let header = Header::decode(bytes)
+        while let Some(bytes) =
+            self.receiver.header(HEADER_BYTES_MAX + self.shard.row_bytes_max, &mut buffer).await?
+        {
+            let header = Header::decode_with_rows(bytes)
                 .map_err(|error| SessionError::Refused(Reject::Malformed { reason: error.to_string() }))?;
             if self.is_study {
                 check_site(self.peer, &header.body).map_err(SessionError::Refused)?;
@@ -81,7 +86,8 @@ impl Reader {
                 let (certified, claimed) = (self.peer.to_string(), from.worker.to_string());
                 return Err(SessionError::Refused(Reject::WrongIdentity { certified, claimed }));
             }
-            self.receiver.set_metered(matches!(header.body, Body::Chunk(_)));
+            self.receiver.set_metered(matches!(header.body, Body::Chunk(_) | Body::Lookup { .. }));
+            self.receiver.meter_as_payload(header.body.row_bytes());
             let kind = match header.body {
                 Body::Chunk(chunk) => {
                     chunk.check(from.worker, self.shard.intake.shape.codecs).map_err(invalid)?;
@@ -92,6 +98,12 @@ impl Reader {
                     ScriptRequestKind::Upload(self.read_upload(number, state_bytes, payload_bytes).await?)
                 }
                 Body::Fetch(wanted) => ScriptRequestKind::Fetch(wanted),
+                Body::Lookup { step, request } => ScriptRequestKind::Lookup(step, request),
+                Body::FetchTable { table } => ScriptRequestKind::FetchTable(table),
+                Body::TableBlock { table, block, .. } => {
+                    self.shard.table_copies.add(table, block).map_err(invalid)?;
+                    continue;
+                }
                 other => return Err(SessionError::Refused(forbidden(self.peer, &other))),
             };
             self.shard.request(Event::Script(ScriptRequest { session: self.session, from, kind })).await;
@@ -121,7 +133,12 @@ impl Reader {
             slices.push(Arc::new(values));
         }
         let part = self.read_blob(part_bytes).await?;
-        Ok(Upload { number, slices, state: state_bytes.map(|total| ScriptState { part, total }) })
+        Ok(Upload {
+            number,
+            slices,
+            state: state_bytes.map(|total| ScriptState { part, total }),
+            tables: self.shard.table_copies.take(),
+        })
     }
 
     async fn read_blob(&mut self, len: usize) -> Result<Blob, SessionError> {
@@ -144,11 +161,21 @@ fn invalid(reason: String) -> SessionError {
 }
 
 /// Writes replies in the order in which the shard gave them.
-async fn write(envelope: Envelope, mut sender: FrameSender, mut outgoing: mpsc::Receiver<PendingReply>) {
+async fn write(
+    (envelope, shard): (Envelope, ShardId),
+    mut sender: FrameSender,
+    mut outgoing: mpsc::Receiver<PendingReply>,
+) {
     let mut header = AlignedVec::new();
     while let Some(PendingReply { reply, .. }) = outgoing.recv().await {
+        if let Reply::Table(tables) = &reply
+            && let Err(error) = send_tables(&mut sender, envelope, shard, tables).await
+        {
+            tracing::debug!(%error, "a session's stream has ended");
+            return;
+        }
         let Some((body, payload)) = encode(reply) else { continue };
-        sender.set_metered(matches!(body, Body::ChunkResult(_)));
+        sender.set_metered(matches!(body, Body::ChunkResult(_) | Body::Rows { .. }));
         if let Err(error) = envelope.header(body).encode(&mut header) {
             tracing::error!(%error, "could not encode a response");
             return;
@@ -176,6 +203,8 @@ fn encode(reply: Reply) -> Option<(Body, Vec<Bytes>)> {
         Reply::CallFailed { call, reason } => (Body::CallFailed { call, reason }, Vec::new()),
         Reply::Uploaded { counts } => (Body::Uploaded { counts }, Vec::new()),
         Reply::Rejected { sequence, reason } => (Body::Rejected { sequence, reason }, Vec::new()),
+        Reply::Rows(rows) => encode_rows(rows),
+        Reply::Table(_) => (Body::TableSent, Vec::new()),
         Reply::Alive => (Body::Alive, Vec::new()),
         _ => return None,
     })

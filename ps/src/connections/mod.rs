@@ -9,3 +9,4 @@ pub(crate) mod permissions;
 pub(crate) mod push_payload;
 pub(crate) mod reply_payload;
 pub(crate) mod shard_stream;
+pub(crate) mod table_blocks;

@@ -14,9 +14,14 @@ pub(crate) fn forbidden(peer: Role, body: &Body) -> Reject {
 pub(crate) fn check_site(peer: Role, body: &Body) -> Result<(), Reject> {
     match body {
         Body::Ask { question: Question::Validated { .. }, .. } => Ok(()),
-        Body::Ask { .. } | Body::Starting | Body::Rank(_) | Body::Upload { .. } | Body::Chunk(_) => {
-            Err(forbidden(peer, body))
-        }
+        Body::Ask { .. }
+        | Body::Starting
+        | Body::Rank(_)
+        | Body::Upload { .. }
+        | Body::Chunk(_)
+        | Body::Lookup { .. }
+        | Body::FetchTable { .. }
+        | Body::TableBlock { .. } => Err(forbidden(peer, body)),
         _ => Ok(()),
     }
 }

@@ -210,6 +210,7 @@ mod tests {
             codec,
             parts: order.iter().map(part).collect(),
             payload_bytes: payload.len() as u64,
+            rows: Vec::new(),
         };
         (push, payload, expected.concat())
     }

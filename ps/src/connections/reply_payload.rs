@@ -25,6 +25,11 @@ pub(crate) fn recall((client, residual): (ClientId, Residual)) -> (Body, Payload
     (Body::RestoreResidual { client, payload_bytes }, Payload::Whole(vec![bytes_of(residual)]))
 }
 
+/// Encodes the answer to a lookup.
+pub(crate) fn encode_rows(rows: Vec<f32>) -> (Body, Vec<Bytes>) {
+    (Body::Rows { payload_bytes: 4 * rows.len() as u64 }, vec![bytes_of(Arc::new(rows))])
+}
+
 /// Encodes an answer other than a residual. Values are not copied: the payload refers to the shard's own
 /// buffers, or to bytes that were encoded with the update or for the first worker that asked. If
 /// `may_have_gaps` is set, values that the worker has already may be left out. `held` is how long the request
@@ -39,9 +44,14 @@ pub(crate) fn encode(reply: Reply, codec: Codec, may_have_gaps: bool, held: Dura
         Reply::ChunkResult { .. }
         | Reply::CallFailed { .. }
         | Reply::Alive
+        | Reply::Table(_)
         | Reply::Uploaded { .. }
         | Reply::Fetched { .. } => {
             unreachable!("only a stream of calls gets this reply")
+        }
+        Reply::Rows(rows) => {
+            let (body, payload) = encode_rows(rows);
+            return (body, Payload::Whole(payload));
         }
         Reply::Finished { examples } => Body::Finished { examples, held_us },
         Reply::Waiting { step, wait } => Body::Waiting { step, wait },

@@ -91,15 +91,17 @@ struct Reader {
 impl Reader {
     async fn run(&mut self) -> Result<(), SessionError> {
         // A push and its pull name each slice at most once.
-        let limit = HEADER_BYTES + SLICE_BYTES * self.shard.intake.shape.parts.len();
+        let limit =
+            HEADER_BYTES + SLICE_BYTES * self.shard.intake.shape.parts.len() + self.shard.row_bytes_max;
         while let Some(bytes) = self.receiver.header(limit, &mut self.header).await? {
-            let header = match Header::decode(bytes) {
+            let header = match Header::decode_with_rows(bytes) {
                 Ok(header) => header,
                 Err(error) => {
                     // Where the next frame begins is not known, so the stream ends here.
                     return self.refuse_and_end(Reject::Malformed { reason: error.to_string() }).await;
                 }
             };
+            self.receiver.meter_as_payload(header.body.row_bytes());
             self.take(header).await?;
         }
         Ok(())
@@ -115,6 +117,10 @@ impl Reader {
             (Body::PullSnapshot { point }, Role::Observer) => {
                 let session = self.session;
                 self.shard.request(Event::PullSnapshot { session, point }).await;
+                return Ok(());
+            }
+            (Body::LookupSnapshot { point, request }, Role::Observer) => {
+                self.shard.request(Event::LookupSnapshot { session: self.session, point, request }).await;
                 return Ok(());
             }
             (Body::Push { push, pull }, Role::Worker(_)) => (Some(push), pull),

@@ -8,6 +8,7 @@ use crossbeam::channel::Sender;
 use parking_lot::Mutex;
 use rkyv::util::AlignedVec;
 use tokio::sync::mpsc;
+use windlass_common::embedding::Tables;
 use windlass_common::ids::ServerId;
 use windlass_common::ids::ShardId;
 use windlass_common::plan::Plan;
@@ -21,6 +22,7 @@ use crate::connections::error::SessionError;
 use crate::connections::permissions::{check_site, forbidden};
 use crate::coordinator::final_model::{FinalModel, Piece};
 use crate::coordinator::message::{Input, OUTGOING_MAX, Outgoing, PlacementOnce, tell};
+use crate::runtime::at_length;
 
 /// Longest message to the coordinator. The records of a shard come in batches far below it.
 const CONTROL_BYTES_MAX: usize = 1 << 20;
@@ -141,6 +143,12 @@ impl Reader {
             (Body::Report { shard, report }, Role::Server(server)) => {
                 return self.report(server, shard, report).await;
             }
+            (Body::TableBlock { shard, table, block }, Role::Server(server)) => {
+                self.check_primary(server, shard)?;
+                let added = at_length(|| self.control.final_model.tables.lock().add(shard, table, block));
+                added.map_err(|reason| SessionError::Refused(Reject::InvalidRows { reason }))?;
+                Event::ResultArriving
+            }
             (Body::ServerReport(meter), Role::Server(server)) => Event::Measured { server, meter },
             (Body::Abort { reason, kind }, Role::Worker(worker)) => {
                 Event::Abort { session: Some(session), reason: format!("{worker}: {reason}"), kind }
@@ -192,7 +200,7 @@ impl Reader {
         Ok(())
     }
 
-    async fn report(&mut self, server: ServerId, shard: ShardId, report: Report) -> Result<(), SessionError> {
+    fn check_primary(&self, server: ServerId, shard: ShardId) -> Result<(), SessionError> {
         let plan = &self.control.plan;
         let primary = match self.control.placement.get() {
             Some(placement) => placement.get(shard.index()).map(|replicas| replicas.primary),
@@ -201,10 +209,15 @@ impl Reader {
         if shard.0 >= plan.cluster.shards() || primary != Some(server) {
             return Err(SessionError::Refused(Reject::UnknownShard { shard }));
         }
+        Ok(())
+    }
+
+    async fn report(&mut self, server: ServerId, shard: ShardId, report: Report) -> Result<(), SessionError> {
+        self.check_primary(server, shard)?;
         let input = match report {
             Report::Final { payload_bytes, .. } => {
                 self.receive_result(shard, payload_bytes).await?;
-                Input::Result { shard, report, values: Vec::new() }
+                Input::Result { shard, report, values: Vec::new(), tables: Tables::default() }
             }
             report => Input::Event(Event::Report { shard, report }),
         };

@@ -9,12 +9,14 @@ use std::time::Duration;
 use anyhow::Context;
 use bytemuck::cast_slice;
 use parking_lot::Mutex;
-use windlass_checkpoint::ModelWriter;
+use windlass_checkpoint::{ModelWriter, tables_path};
+use windlass_common::embedding::TableSpec;
 use windlass_common::ids::{ShardId, VariableId};
 use windlass_common::placement::{Placement, Slice};
 use windlass_common::plan::Plan;
 use windlass_ps_core::store::SliceValues;
 
+use crate::coordinator::final_tables::FinalTables;
 use crate::run::directory::{MODEL_FILE, RunDirectory};
 
 /// Received parameters are written to the file whenever there are this many bytes of them.
@@ -36,6 +38,7 @@ pub(crate) struct FinalModel {
     placement: Placement,
     writer: Mutex<ModelWriter>,
     received: Mutex<Received>,
+    pub(crate) tables: Mutex<FinalTables>,
 }
 
 /// What has arrived from other servers and is not durable yet. A full disk therefore loses nothing.
@@ -50,11 +53,12 @@ impl FinalModel {
         let path = directory.path().join(MODEL_FILE);
         let variables = Vec::from_iter(plan.model.variables.iter().map(|v| (&v.name[..], &v.shape[..])));
         let writer = ModelWriter::new(&path, &variables, &plan.result_schema())?;
-        Ok(Self::with_writer(path, plan.placement()?, writer))
+        Ok(Self::with_writer(path, plan.placement()?, writer, plan.model.tables.clone()))
     }
 
-    fn with_writer(path: PathBuf, placement: Placement, writer: ModelWriter) -> Self {
-        Self { path, placement, writer: Mutex::new(writer), received: Mutex::default() }
+    fn with_writer(path: PathBuf, placement: Placement, writer: ModelWriter, tables: Vec<TableSpec>) -> Self {
+        let tables = Mutex::new(FinalTables::new(tables_path(&path), tables));
+        Self { path, placement, writer: Mutex::new(writer), received: Mutex::default(), tables }
     }
 
     /// The slices of a shard, in the order in which its server sends them.
@@ -80,6 +84,8 @@ impl FinalModel {
 
     /// Adds the shards of this server, and completes the file. This can be repeated after an error.
     pub(crate) fn finish(&self, local: &BTreeMap<ShardId, Vec<SliceValues>>) -> anyhow::Result<()> {
+        // The tables come first, since a run that has a model file is complete.
+        self.tables.lock().finish()?;
         let finished = self.write_received(&mut self.writer.lock(), |writer| {
             for (&shard, slices) in local {
                 for (slice, values) in self.slices_of(shard).iter().zip(slices) {
@@ -149,8 +155,12 @@ mod tests {
         let run = parent.path().join("run");
         let path = run.join(MODEL_FILE);
         let writer = ModelWriter::new(&path, &[("w", &shape)], &Default::default()).unwrap();
-        let model =
-            Arc::new(FinalModel::with_writer(path.clone(), Placement::new(&layout, 1).unwrap(), writer));
+        let model = Arc::new(FinalModel::with_writer(
+            path.clone(),
+            Placement::new(&layout, 1).unwrap(),
+            writer,
+            Vec::new(),
+        ));
         model.add(piece(2)).await;
         model.add(piece(0)).await;
         assert!(model.finish(&BTreeMap::new()).is_err());

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crossbeam::channel::{Sender, TrySendError};
 use tokio::sync::mpsc;
+use windlass_common::embedding::Tables;
 use windlass_common::ids::ShardId;
 use windlass_common::plan::Plan;
 use windlass_common::records::Overruns;
@@ -43,7 +44,7 @@ pub(crate) enum Input {
     Overruns(Overruns),
     /// A shard's part of the result, slice by slice in order. That of another server is empty here, since it has gone
     /// to the model file.
-    Result { shard: ShardId, report: Report, values: Vec<SliceValues> },
+    Result { shard: ShardId, report: Report, values: Vec<SliceValues>, tables: Tables },
     /// A shard's part of what a study exports.
     Export { shard: ShardId, what: Exported, pieces: Vec<SliceValues> },
     /// A shard of this process.

@@ -7,6 +7,7 @@ pub(crate) mod decisions;
 mod evaluation_points;
 pub(crate) mod event_log;
 pub(crate) mod final_model;
+mod final_tables;
 pub(crate) mod message;
 pub(crate) mod profiles;
 pub(crate) mod start;

@@ -243,6 +243,7 @@ impl Tally {
             run: run.to_string(),
             mode: self.mode.clone(),
             model: plan.model.name.clone(),
+            tables: status.tables.clone(),
             completed,
             reason,
             failure_kind,

@@ -263,7 +263,8 @@ impl Thread {
                     self.sessions.remove(&session);
                 }
             }
-            Input::Result { shard, report, values } => {
+            Input::Result { shard, report, values, tables } => {
+                self.final_model.tables.lock().add_local(shard, &tables);
                 if let Report::Final { partial, .. } = report {
                     self.tally.partial(partial);
                 }

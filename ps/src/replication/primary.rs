@@ -24,6 +24,7 @@ use windlass_transport::{
     Connection, Endpoint, FrameReceiver, FrameSender, Priority, Role, RuntimeThread, bytes_of,
 };
 
+use crate::connections::table_blocks::send_tables;
 use crate::runtime::FAREWELL;
 use crate::shard::ShardHandle;
 use crate::shard::replica_log::NumberedEntry;
@@ -85,7 +86,7 @@ async fn once(server: &StandbyServer, route: &Route, stream: u64, link: &ShardHa
         return Ok(());
     }
     tokio::select! {
-        done = write(route.envelope, &mut sender, told) => {
+        done = write(route, &mut sender, told) => {
             done.and_then(|()| bail!("the shard has stopped replicating")).with_context(at)
         }
         gone = confirmations(receiver, link) => {
@@ -115,7 +116,7 @@ async fn open(
 
 /// Writes log entries until the shard sends no more.
 async fn write(
-    envelope: Envelope,
+    &Route { envelope, shard, .. }: &Route,
     sender: &mut FrameSender,
     mut told: mpsc::UnboundedReceiver<NumberedEntry>,
 ) -> anyhow::Result<()> {
@@ -125,6 +126,10 @@ async fn write(
             LoggedFloats::None => Vec::new(),
             LoggedFloats::Gradient(gradient) => vec![gradient.into_written()],
             LoggedFloats::Pieces(pieces) => pieces.into_iter().map(bytes_of).collect(),
+            LoggedFloats::WithTables(pieces, tables) => {
+                send_tables(sender, envelope, shard, &tables).await?;
+                pieces.into_iter().map(bytes_of).collect()
+            }
         };
         let (expected, found) =
             (log_entry.payload_bytes(), payload.iter().map(Bytes::len).sum::<usize>() as u64);

@@ -9,9 +9,13 @@ use bytemuck::cast_slice_mut;
 use parking_lot::Mutex;
 use rkyv::util::AlignedVec;
 use windlass_common::codec::Patch;
+use windlass_common::embedding::{TableCopies, Tables};
 use windlass_common::ids::ShardId;
 use windlass_common::plan::{Plan, PlanError};
-use windlass_common::wire::{Body, Envelope, HEADER_BYTES_MAX, Header, LogEntry, Reject, STATE_BYTES_MAX};
+use windlass_common::wire::{
+    Body, Envelope, HEADER_BYTES_MAX, Header, LogEntry, Reject, RowGradients, STATE_BYTES_MAX,
+    STEP_ROW_BYTES_MAX,
+};
 use windlass_ps_core::replica::{Refused, Standby};
 use windlass_ps_core::rules::rules;
 use windlass_ps_core::store::Shape;
@@ -21,8 +25,8 @@ use crate::clock;
 use crate::connections::error::SessionError;
 use crate::connections::push_payload::{Gradient, PushReader};
 use crate::runtime::at_length;
-use crate::shard::AT_ONCE_MAX;
 use crate::shard::profiler::{Profiled, Profiler};
+use crate::shard::{AT_ONCE_MAX, IDS_AT_ONCE_MAX};
 
 /// A standby, and the replication stream that it follows.
 struct Copy {
@@ -80,14 +84,20 @@ impl StandbyHandle {
 
     /// Applies an entry that came on the stream with the number `of`. `None` if nothing is to be answered:
     /// there is a newer stream, or the standby has been given back.
-    fn take(&self, of: u64, header: Header, floats: Gradient) -> Option<Result<u64, Refused>> {
+    fn take(
+        &self,
+        of: u64,
+        header: Header,
+        floats: Gradient,
+        tables: Tables,
+    ) -> Option<Result<u64, Refused>> {
         let Header { lineage, body: Body::LogEntry { number, log_entry }, .. } = header else { return None };
         let mut copy = self.copy.lock();
         if copy.stream != of {
             return None;
         }
         let (begun, work) = (clock::now(), Profiled::entry(&log_entry));
-        let taken = copy.standby.as_mut()?.take(&self.plan, lineage, number, log_entry, floats);
+        let taken = copy.standby.as_mut()?.take(&self.plan, lineage, number, log_entry, floats, tables);
         if let Some(work) = work {
             copy.profiler.record(work, begun, clock::now());
         }
@@ -108,14 +118,22 @@ pub(crate) async fn serve(
         return Ok(());
     }
     let (mut buffer, mut answer) = (AlignedVec::new(), AlignedVec::new());
-    while let Some(bytes) = receiver.header(HEADER_BYTES_MAX, &mut buffer).await? {
-        let mut header = Header::decode(bytes).map_err(|e| malformed(e.to_string()))?;
+    let mut copies = TableCopies::new(&link.plan, link.intake.shape.shard);
+    let limit = HEADER_BYTES_MAX + if link.plan.has_tables() { STEP_ROW_BYTES_MAX } else { 0 };
+    while let Some(bytes) = receiver.header(limit, &mut buffer).await? {
+        let mut header = Header::decode_with_rows(bytes).map_err(|e| malformed(e.to_string()))?;
+        if let Body::TableBlock { table, block, .. } = header.body {
+            at_length(|| copies.add(table, block)).map_err(malformed)?;
+            continue;
+        }
         let Body::LogEntry { log_entry: told, .. } = &mut header.body else {
             return Err(malformed("expected a replication log entry from the primary".into()));
         };
         let floats = told_floats(&link, told, &mut receiver, &pool).await?;
-        let take = || link.take(stream, header, floats);
-        let taken = if link.intake.shape.values() > AT_ONCE_MAX { at_length(take) } else { take() };
+        let ids: usize = told.pushes().iter().map(|logged| RowGradients::count(&logged.push.rows)).sum();
+        let is_large = link.intake.shape.values() > AT_ONCE_MAX || ids > IDS_AT_ONCE_MAX;
+        let take = || link.take(stream, header, floats, copies.take());
+        let taken = if is_large { at_length(take) } else { take() };
         let Some(taken) = taken else { return Ok(()) };
         let is_last = taken.is_err();
         let body = match taken {

@@ -212,10 +212,10 @@ async fn lineage(
                     return checkpoint_writer.part(checkpoint, shard, image, done);
                 }
                 ShardMessage::Export { what, pieces } => Input::Export { shard, what, pieces },
-                ShardMessage::Final { snapshot, partial } => {
+                ShardMessage::Final { snapshot, tables, partial } => {
                     let _ = to_coordinator.send(measured(&meters));
                     let (report, values) = result(&snapshot, partial);
-                    Input::Result { shard, report, values }
+                    Input::Result { shard, report, values, tables }
                 }
             };
             let _ = to_coordinator.send(input);

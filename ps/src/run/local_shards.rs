@@ -120,6 +120,10 @@ impl LocalShards {
         mut tell: impl FnMut(ShardId) -> T,
     ) -> Result<ServedShards, Failure> {
         let mut kept = std::mem::take(&mut self.kept);
+        if !matches!(life.begins, Begins::Copies { .. }) {
+            // There may be no room for both the old shards and those of a checkpoint.
+            kept.clear();
+        }
         let mut shards = Vec::new();
         for id in life.of(self.id) {
             let mut early = Vec::new();
@@ -130,8 +134,7 @@ impl LocalShards {
             let has_rounds = id == ShardId(0) && matches!(life.plan.mode, Mode::Fedavg(_));
             let profiler = Profiler::new(self.meters.recorder(Source::Shard(id), has_rounds));
             let (link, thread) =
-                shard::spawn((id, life.plan.cluster.shards()), shard, early, of, profiler, tell(id))
-                    .or_exit(Exit::System)?;
+                shard::spawn((id, life.plan), shard, early, of, profiler, tell(id)).or_exit(Exit::System)?;
             self.primaries.push((id, thread));
             shards.push((id, link));
         }

@@ -21,6 +21,7 @@ use windlass_transport::{
 use crate::checkpoint::writer::{CheckpointWriter, SHARE_HINT};
 use crate::connections::accept::{Shared, connection};
 use crate::connections::flow_control::open_peer_sockets;
+use crate::connections::table_blocks::send_tables;
 use crate::coordinator::message::OUTGOING_MAX;
 use crate::run::loading::while_loading;
 use crate::run::local_shards::{LineageShards as Beginning, LocalShards, result};
@@ -394,7 +395,10 @@ async fn report(
             Some((shard, ShardMessage::Report(report))) => {
                 bodies.push((Body::Report { shard, report }, Vec::new()))
             }
-            Some((shard, ShardMessage::Final { snapshot, partial })) => {
+            Some((shard, ShardMessage::Final { snapshot, tables, partial })) => {
+                if let Err(error) = send_tables(&mut sender, shared.envelope, shard, &tables).await {
+                    return not_taken(error);
+                }
                 let (report, values) = result(&snapshot, partial);
                 bodies.push((Body::Report { shard, report }, values.into_iter().map(bytes_of).collect()));
             }

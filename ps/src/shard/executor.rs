@@ -203,9 +203,9 @@ impl ShardExecutor {
                 self.outbox.push(ShardMessage::Image { checkpoint, image });
             }
             Effect::Export { what, pieces } => self.outbox.push(ShardMessage::Export { what, pieces }),
-            Effect::Final { snapshot, partial } => {
+            Effect::Final { snapshot, tables, partial } => {
                 self.tell_records();
-                self.outbox.push(ShardMessage::Final { snapshot, partial });
+                self.outbox.push(ShardMessage::Final { snapshot, tables, partial });
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Defines the messages to a shard, and those from a shard to its sessions and the coordinator.
 
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use windlass_common::embedding::Tables;
 use windlass_common::wire::Report;
 use windlass_ps_core::SessionId;
 use windlass_ps_core::shard::{Event, Exported, Image, Reply};
@@ -58,6 +59,7 @@ pub(crate) enum ShardMessage {
     },
     Final {
         snapshot: Snapshot,
+        tables: Tables,
         partial: u64,
     },
 }

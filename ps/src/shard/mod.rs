@@ -18,10 +18,12 @@ use std::time::{Duration, Instant};
 use crossbeam::channel::{self, Receiver, Sender, TryRecvError, TrySendError};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, mpsc};
+use windlass_common::embedding::TableCopies;
 use windlass_common::ids::ShardId;
-use windlass_common::wire::Order;
+use windlass_common::plan::Plan;
+use windlass_common::wire::{HEADER_BYTES_MAX, Order, RowGradients};
 use windlass_ps_core::SessionId;
-use windlass_ps_core::shard::{Effect, Event, Shard};
+use windlass_ps_core::shard::{Effect, Event, Request, ScriptRequest, ScriptRequestKind, Shard};
 use windlass_transport::Connection;
 
 use crate::connections::meter::Meters;
@@ -43,6 +45,8 @@ const OUTBOX_MAX: usize = 16;
 /// Values of a shard up to which sessions handle requests themselves. To apply a push of this size takes
 /// about 0.05 ms.
 pub(crate) const AT_ONCE_MAX: u64 = 1 << 18;
+/// The same for the ids in a request, which take about 0.2 ms.
+pub(crate) const IDS_AT_ONCE_MAX: usize = 2048;
 /// How long a session keeps trying to get the shard from another one: the time of some pushes of
 /// [`AT_ONCE_MAX`] values.
 const SOON: Duration = Duration::from_micros(500);
@@ -57,6 +61,10 @@ pub(crate) struct ShardHandle {
     pub(crate) intake: PushReader,
     /// Most pushes of one worker that may be settled together, when a step or round is closed.
     pub(crate) settled_max: usize,
+    /// How much longer a header may be because of its rows; 0 without embedding tables.
+    pub(crate) row_bytes_max: usize,
+    /// Collects the tables of an upload. Each stream has its own handle, and so its own tables.
+    pub(crate) table_copies: TableCopies,
     /// `None` once the thread has ended.
     desk: Arc<Mutex<Option<ShardExecutor>>>,
     inputs: Sender<Input>,
@@ -69,8 +77,9 @@ pub(crate) struct ShardHandle {
 impl ShardHandle {
     /// Handles a request, or puts it into the queue once there is room.
     pub(crate) async fn request(&self, event: Event<Gradient>) {
+        let is_large = self.intake.shape.values() > AT_ONCE_MAX || ids_in(&event) > IDS_AT_ONCE_MAX;
         let input = Input::Event(event, None);
-        let input = if self.intake.shape.values() > AT_ONCE_MAX { Some(input) } else { self.at_once(input) };
+        let input = if is_large { Some(input) } else { self.at_once(input) };
         let Some(Input::Event(event, _)) = input else { return };
         let permit = Arc::clone(&self.places).acquire_owned().await.expect("the semaphore is never closed");
         self.put(Input::Event(event, Some(permit)));
@@ -174,13 +183,25 @@ impl ShardHandle {
     }
 }
 
+fn ids_in(event: &Event<Gradient>) -> usize {
+    match event {
+        Event::Request(Request { push: Some((push, _)), .. }) => RowGradients::count(&push.rows),
+        Event::Script(ScriptRequest { kind: ScriptRequestKind::Chunk(chunk, _), .. }) => {
+            RowGradients::count(&chunk.rows)
+        }
+        Event::Script(ScriptRequest { kind: ScriptRequestKind::Lookup(_, request), .. })
+        | Event::LookupSnapshot { request, .. } => request.ids.len(),
+        _ => 0,
+    }
+}
+
 /// Starts the thread of a shard, which first carries out the effects in `early`. `tell` passes messages to
 /// the coordinator, and may block. `has_links` says that links to all workers are emulated.
 ///
 /// # Errors
 /// If the system gives no thread.
 pub(crate) fn spawn(
-    (id, shards): (ShardId, u32),
+    (id, plan): (ShardId, &Plan),
     shard: Shard<Gradient>,
     early: Vec<Effect>,
     (meters, has_links): (Arc<Meters>, bool),
@@ -195,9 +216,23 @@ pub(crate) fn spawn(
     let desk = Arc::new(Mutex::new(Some(desk)));
     let places = Arc::new(Semaphore::new(REQUESTS_MAX));
     let (at_work, thread) = (Arc::clone(&desk), thread::Builder::new().name(format!("shard-{}", id.0)));
-    let tick = TICK.max(TICK_PER_SHARD * shards);
+    let tick = TICK.max(TICK_PER_SHARD * plan.cluster.shards());
     let handle = thread.spawn(move || run(&at_work, &receiver, tick, tell))?;
-    Ok((ShardHandle { intake, settled_max, desk, inputs, thread: handle.thread().clone(), places }, handle))
+    let row_bytes_max = if plan.has_tables() { HEADER_BYTES_MAX + plan.push_row_bytes_max() } else { 0 };
+    let table_copies = TableCopies::new(plan, id);
+    Ok((
+        ShardHandle {
+            intake,
+            settled_max,
+            row_bytes_max,
+            table_copies,
+            desk,
+            inputs,
+            thread: handle.thread().clone(),
+            places,
+        },
+        handle,
+    ))
 }
 
 /// Handles inputs, checks time limits and sends messages to the coordinator, until it is stopped.

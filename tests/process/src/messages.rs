@@ -172,8 +172,7 @@ fn to_shard() -> Vec<Body> {
         rate: None,
         codec: Codec::F32,
         parts: vec![Part { slice: 0, values: 4 }, Part { slice: 1, values: 2 }],
-        payload_bytes: 24,
-    };
+        payload_bytes: 24, rows: Vec::new() };
     let group = Group { id: GroupId(0), members: vec![WORKER], on_finished: OnFinished::Skip };
     let operation = Operation::Mean { elements: 2, tensors: None };
     let chunk = Chunk {
@@ -187,8 +186,7 @@ fn to_shard() -> Vec<Body> {
         opaque: Opaque::default(),
         work: None,
         step: STEP,
-        timeout_us: None,
-    };
+        timeout_us: None, rows: Vec::new() };
     vec![
         Body::Open { shard: SHARD },
         Body::Push { push, pull: Some(pull.clone()) },

@@ -101,7 +101,8 @@ impl Run {
         fs::create_dir(&directory).unwrap();
         let checkpoints = directory.join("checkpoints").display().to_string();
         let (parameters, state) = (Content::floats(&[1.0; PARAMETERS]), Content::Memory(b"initial"));
-        begin_with(&directory, &checkpoints, &plan, parameters, state, Progress::default()).unwrap();
+        begin_with(&directory, &checkpoints, &plan, parameters, state, Vec::new(), Progress::default())
+            .unwrap();
         let (address, authority) = (reserve_address(), RunAuthority::new("run").unwrap());
         let mut run = Self { servers: Vec::new(), relay: None, plan, address, authority, folder };
         run.start_servers();

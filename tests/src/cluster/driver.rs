@@ -507,6 +507,7 @@ impl Driver {
                 codec,
                 parts,
                 payload_bytes,
+                rows: Vec::new(),
             };
             (push, brought)
         });

@@ -181,7 +181,7 @@ impl History {
             Event::PullSnapshot { session, point } => {
                 self.entries.push(Entry::Observed { session: *session, point: *point });
             }
-            Event::ResidualsSent(_) | Event::Script(_) | Event::Tick => {}
+            Event::LookupSnapshot { .. } | Event::ResidualsSent(_) | Event::Script(_) | Event::Tick => {}
         }
     }
 

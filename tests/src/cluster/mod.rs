@@ -306,7 +306,7 @@ impl<'a> Cluster<'a> {
                 shard::Effect::Replicate => panic!("{id} tells a standby that the plan does not have"),
                 shard::Effect::Export { .. } => panic!("this run is not a study"),
                 shard::Effect::Image { .. } => panic!("{id} takes a checkpoint of which nobody has asked"),
-                shard::Effect::Final { snapshot, partial } => {
+                shard::Effect::Final { snapshot, partial, .. } => {
                     let (version, examples) = (snapshot.version, snapshot.examples);
                     let payload_bytes = self.placement.values_of(id) * 4;
                     self.results.insert(id, (snapshot, partial));

@@ -242,6 +242,7 @@ impl Shards {
             codec: Codec::F32,
             parts,
             payload_bytes: command.or("payload", payload_bytes)?,
+            rows: Vec::new(),
         };
         Ok((push, floats))
     }
@@ -391,7 +392,7 @@ impl Shards {
                 let elements = Vec::from_iter(pieces.iter().flat_map(|piece| piece.iter().copied()));
                 format!("export {what:?} [{}]", words::floats(&elements))
             }
-            Effect::Final { snapshot, partial } => {
+            Effect::Final { snapshot, partial, .. } => {
                 let Snapshot { version, examples, .. } = snapshot;
                 format!(
                     "final version={version} examples={examples} partial={partial} {}",

@@ -201,7 +201,7 @@ impl World<'_> {
             Effect::Image { checkpoint, image } => {
                 self.keep_part(server, id, checkpoint, *image);
             }
-            Effect::Final { snapshot, partial } => {
+            Effect::Final { snapshot, partial, .. } => {
                 self.tell_records(server, id);
                 let (version, examples) = (snapshot.version, snapshot.examples);
                 let payload_bytes = self.placement.values_of(id) * 4;

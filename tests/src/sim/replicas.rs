@@ -63,7 +63,7 @@ fn end_to_end(floats: LoggedFloats<Brought>) -> Brought {
     match floats {
         LoggedFloats::None => Brought::Floats(Vec::new()),
         LoggedFloats::Gradient(gradient) => gradient,
-        LoggedFloats::Pieces(pieces) => {
+        LoggedFloats::Pieces(pieces) | LoggedFloats::WithTables(pieces, _) => {
             Brought::Floats(pieces.iter().flat_map(|piece| piece.iter().copied()).collect())
         }
     }
@@ -164,7 +164,14 @@ impl World<'_> {
                 Err("it follows another stream".to_owned())
             }
             Some(second) => {
-                let taken = second.standby.take(plan, told.lineage, number, told.log_entry, told.floats);
+                let taken = second.standby.take(
+                    plan,
+                    told.lineage,
+                    number,
+                    told.log_entry,
+                    told.floats,
+                    Default::default(),
+                );
                 taken.map_err(|refused| match refused {
                     Refused::Entry(error) => panic!("{id} on s{}: the copy cannot follow: {error}", server.0),
                     other => other.to_string(),
@@ -201,7 +208,14 @@ impl World<'_> {
             return;
         }
         let Some(second) = self.standbys.get_mut(&(server, id)) else { return };
-        let taken = second.standby.take(&self.plan, told.lineage, told.number, told.log_entry, told.floats);
+        let taken = second.standby.take(
+            &self.plan,
+            told.lineage,
+            told.number,
+            told.log_entry,
+            told.floats,
+            Default::default(),
+        );
         let is_fenced = matches!(taken, Err(Refused::Lineage { .. }));
         assert!(is_fenced, "the standby of {id} is told by lineage {} and answers {taken:?}", told.lineage);
         self.counts.add("late log entries refused", 1);

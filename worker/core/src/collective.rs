@@ -14,7 +14,8 @@ use std::ops::Range;
 use windlass_common::ids::{ShardId, Step, WorkerId};
 use windlass_common::plan::Codecs;
 use windlass_common::wire::{
-    Call, CallId, CallWork, Chunk, ChunkResult, Group, Opaque, Operation, STATE_BYTES_MAX, Signals,
+    Call, CallId, CallWork, Chunk, ChunkResult, Group, Opaque, Operation, RowGradients, STATE_BYTES_MAX,
+    Signals,
 };
 
 pub use compressor::Compressor;
@@ -94,6 +95,8 @@ pub struct Collective<'a> {
     timeout_us: Option<u64>,
     elements: Option<Elements<'a>>,
     tensors: Option<Tensors<'a>>,
+    /// The row gradients for each shard, if the call updates rows.
+    rows: Vec<Vec<RowGradients>>,
     /// The note of a reduce, or the bytes of a gather.
     opaque: Cow<'a, [u8]>,
     /// False while an in-place reduce waits for its note, which follows its pieces.
@@ -164,6 +167,13 @@ impl<'a> Collective<'a> {
         Self { tensors: Some(tensors), ..Self::new(context, operation, &[], 0, chunks) }
     }
 
+    /// A call that updates the embedding tables, given the row gradients for each shard.
+    pub fn update_rows(mut context: Context, rows: Vec<Vec<RowGradients>>) -> Self {
+        context.chunking.window = 1;
+        let chunks = context.shards as usize;
+        Self { rows, ..Self::new(context, Operation::UpdateRows, &[], 0, chunks) }
+    }
+
     fn new(context: Context, operation: Operation, opaque: &'a [u8], first: usize, chunks: usize) -> Self {
         let Context { group, id, tag, step, shards, codecs, chunking, timeout_us } = context;
         let mut collective = Self {
@@ -174,6 +184,7 @@ impl<'a> Collective<'a> {
             timeout_us,
             elements: None,
             tensors: None,
+            rows: Vec::new(),
             opaque: opaque.into(),
             has_note: true,
             opaque_sizes: (first, 0),
@@ -279,6 +290,7 @@ impl<'a> Collective<'a> {
             is_finite: elements.is_none_or(|own| own.is_finite),
             segments: segments.unwrap_or_default(),
             opaque: Opaque { bytes: opaque.len() as u32, total: self.opaque.len() as u64 },
+            rows: self.rows.get(shard.index()).cloned().unwrap_or_default(),
             work: elements.and_then(|own| own.work).filter(|_| index == 0),
             step: self.step,
             timeout_us: self.timeout_us,
@@ -325,6 +337,8 @@ impl<'a> Collective<'a> {
             if self.is_last(index) {
                 self.accept_notes(result, opaque);
             }
+        } else if self.call.operation == Operation::UpdateRows {
+            self.accept_notes(result, opaque);
         } else {
             if index == 0 {
                 self.accept_first(result)?;

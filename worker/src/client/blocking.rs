@@ -6,6 +6,7 @@
 //! goes on behind the computation, a companion does.
 
 mod in_place;
+mod rows;
 mod script;
 
 use std::fmt;

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use windlass_common::plan::Every;
 use windlass_common::plan::Mode;
-use windlass_common::wire::{Body, Outcome, Question, WorkerReport};
+use windlass_common::wire::{Body, Outcome, Question, RowGradients, WorkerReport};
 use windlass_transport::ConnectionLost;
 use windlass_worker_core::{Effect, Encoder, Event, Feedback, Pull, Push, Reply, ResidualVersion};
 
@@ -49,6 +49,7 @@ impl Client {
         self.times.hold = HeldTime::default();
         self.timeline.begin(Instant::now());
         let pushed = if let Event::Push { work, .. } = &event { Some(work.client) } else { None };
+        let rows = if pushed.is_some() { std::mem::take(&mut self.attached_rows) } else { Vec::new() };
         self.core.handle(event, &mut effects);
         if !effects.iter().any(|effect| matches!(effect, Effect::Send { push: Some(_), .. })) {
             // No shard asks for what is still being made.
@@ -56,7 +57,7 @@ impl Client {
         }
         let mut rejoins = 0;
         loop {
-            let mut answered = self.requests(&mut effects, &mut going, &mut sink).await;
+            let mut answered = self.requests(&mut effects, &mut going, &rows, &mut sink).await;
             self.session.at(self.core.step().max(self.world.step));
             if answered.as_ref().is_err_and(ClientError::is_unheard) {
                 // The coordinator knows why, and is about to say so.
@@ -105,6 +106,7 @@ impl Client {
         &mut self,
         effects: &mut Vec<Effect>,
         going: &mut OutgoingPush,
+        rows: &[Vec<RowGradients>],
         sink: &mut Destination<'_>,
     ) -> Result<Option<Next>, ClientError> {
         let mut sends: Vec<(Option<Push>, Option<Pull>)> = vec![(None, None); self.links.len()];
@@ -124,6 +126,9 @@ impl Client {
         }
         let wants_values = !matches!(sink, Destination::Nowhere);
         self.links.iter_mut().for_each(|link| (link.rate, link.wants_values) = (self.rate, wants_values));
+        for ((link, rows), (push, _)) in self.links.iter_mut().zip(rows).zip(&sends) {
+            link.rows = push.map(|_| rows.clone()).unwrap_or_default();
+        }
         let landings = sink.landings(&self.cuts, &self.pool, self.links.len());
         let (envelope, watch) = (self.session.envelope, &self.watch);
         let is_site = self.session.plan.study.is_some();
@@ -361,6 +366,7 @@ impl Client {
         self.route =
             Route::new(&self.endpoint, &self.session, &self.connections, connect_within, &self.local_steps);
         self.world.reroute(Arc::clone(&self.route));
+        self.lookup_streams.clear();
         effects.clear();
         self.core.handle(self.session.admitted(), effects);
         Ok(())

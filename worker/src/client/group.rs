@@ -214,7 +214,7 @@ impl Calls {
         Ok(receivers.filter(|receivers| *receivers != self.group.members))
     }
 
-    fn begin(&mut self, tag: &str) -> Result<Context, ClientError> {
+    pub(super) fn begin(&mut self, tag: &str) -> Result<Context, ClientError> {
         ClientError::check_length("the tag", tag.len(), TAG_BYTES_MAX)?;
         let stage = self.watch.stage();
         let id = if self.next.stage == stage { self.next } else { CallId { stage, sequence: 0 } };

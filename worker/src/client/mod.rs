@@ -21,6 +21,7 @@ mod push_payload;
 mod rank;
 mod request;
 mod route;
+mod rows;
 mod run_watch;
 mod script;
 pub(crate) mod shard_replies;
@@ -49,7 +50,9 @@ use windlass_common::layout::Layout;
 use windlass_common::placement::Placement;
 use windlass_common::plan::{Mode, Plan};
 use windlass_common::slice_map::SliceMap;
-use windlass_common::wire::{self, Body, OnFinished, Question, Reject, WorkerReport, check_metrics};
+use windlass_common::wire::{
+    self, Body, OnFinished, Question, Reject, RowGradients, WorkerReport, check_metrics,
+};
 use windlass_transport::{
     CongestionControl, Connection, Endpoint, Identity, IdentityError, Limits, Meter, Pool, Role,
 };
@@ -81,7 +84,7 @@ use crate::client::group::Calls;
 use crate::client::heartbeat::Heartbeat;
 use crate::client::push_payload::PushPayload;
 use crate::client::request::Ahead;
-use crate::client::route::Route;
+use crate::client::route::{CallStream, Route};
 use crate::client::shard_stream::{ShardStream, connect};
 use crate::client::streamed_push::{OutgoingPush, StreamedPush};
 use crate::client::streaming::{Arrivals, GradientChunk};
@@ -150,6 +153,10 @@ pub struct Client {
     local_steps: Arc<AtomicU64>,
     connections: Vec<Connection>,
     links: Vec<ShardStream>,
+    /// The streams of earlier lookups, by shard.
+    lookup_streams: Vec<Option<CallStream>>,
+    /// The row gradients of the next push, by shard.
+    attached_rows: Vec<Vec<RowGradients>>,
     core: Worker,
     /// The learning rate of pushes, if not that of the plan.
     rate: Option<f32>,
@@ -272,6 +279,8 @@ impl Client {
                 local_steps,
                 connections,
                 links,
+                lookup_streams: Vec::new(),
+                attached_rows: Vec::new(),
                 core,
                 rate: None,
                 taken,

@@ -204,6 +204,7 @@ impl Requests {
     }
 
     fn encode(&mut self, body: Body) -> Result<(), ClientError> {
+        self.sender.meter_as_payload(body.row_bytes());
         let header = self.envelope.header(body);
         header.encode(&mut self.buffer).map_err(|error| ClientError::wire("this process", &error))
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::mpsc::UnboundedReceiver;
+use windlass_common::embedding::Tables;
 use windlass_common::ids::{ClientId, GroupId, ShardId, Stage, WorkerId};
 use windlass_common::wire::{
     self, Answer, POST_KEY_BYTES_MAX, POST_VALUE_BYTES_MAX, Question, STATE_BYTES_MAX, WorkerReport,
@@ -92,7 +93,7 @@ impl Client {
         self.call_world(call, None, None).await
     }
 
-    async fn call_world(
+    pub(super) async fn call_world(
         &mut self,
         mut call: Collective<'_>,
         pushed: Option<ClientId>,
@@ -145,6 +146,25 @@ impl Client {
     /// # Errors
     /// If `values` has the wrong length, or the run has ended or rolled back.
     pub async fn publish(&mut self, values: &[&[f32]], state: Option<&[&[u8]]>) -> Result<(), ClientError> {
+        self.publish_with_tables(values, state, &Tables::default()).await
+    }
+
+    /// As [`publish`](Self::publish), and at the same moment replaces some embedding tables with these whole ones.
+    ///
+    /// # Errors
+    /// As [`publish`](Self::publish), or if a table has other settings than the plan's.
+    pub async fn publish_with_tables(
+        &mut self,
+        values: &[&[f32]],
+        state: Option<&[&[u8]]>,
+        tables: &Tables,
+    ) -> Result<(), ClientError> {
+        for (id, table) in tables.iter() {
+            let is_whole = table.buckets() == (0..table.spec().bucket_count());
+            if !is_whole || self.plan().model.tables.get(id.index()) != Some(table.spec()) {
+                return Err(ClientError::invalid(format!("{id} does not match the plan")));
+            }
+        }
         self.check_length(values.iter().map(|piece| piece.len()).sum())?;
         let state_bytes = state.unwrap_or_default().iter().map(|piece| piece.len()).sum();
         ClientError::check_length("the state", state_bytes, STATE_BYTES_MAX as usize)?;
@@ -153,7 +173,7 @@ impl Client {
             self.uploads += 1;
             let published = async {
                 let (upload, begun) = (self.uploads, Instant::now());
-                let counts = transfer::upload(&self.route, &self.cuts, upload, values, state).await?;
+                let counts = transfer::upload(&self.route, &self.cuts, upload, values, state, tables).await?;
                 let upload_us = begun.elapsed().as_micros().try_into().unwrap_or(u64::MAX);
                 self.session
                     .ask(Question::Publish { upload, has_state: state.is_some(), counts, upload_us })
@@ -271,7 +291,7 @@ impl Client {
     }
 
     /// Rejoins so that a request can be sent again, or returns its error if that would not help.
-    async fn recover(&mut self, error: ClientError, rejoins: &mut u32) -> Result<(), ClientError> {
+    pub(super) async fn recover(&mut self, error: ClientError, rejoins: &mut u32) -> Result<(), ClientError> {
         let recovered = match self.may_rejoin(&error, *rejoins) {
             true => self.rejoin_between_exchanges(error, rejoins).await,
             false => Err(error),

@@ -55,6 +55,14 @@ pub(crate) struct ShardReplies {
 }
 
 impl ShardReplies {
+    /// Reads the payload of rows.
+    pub(super) async fn receive_rows(&mut self, rows: &mut [f32]) -> Result<(), ClientError> {
+        self.receiver
+            .payload(bytemuck::cast_slice_mut(rows))
+            .await
+            .map_err(|error| ClientError::lost(self.shard, error))
+    }
+
     pub(crate) fn new(
         shard: ShardId,
         connection: Connection,

@@ -12,7 +12,7 @@ use windlass_common::ids::{ClientId, ShardId};
 use windlass_common::placement::Placement;
 use windlass_common::plan::Codecs;
 use windlass_common::slice_map::{SliceRange, SliceValues};
-use windlass_common::wire::{self, Body, Envelope, Part, Values};
+use windlass_common::wire::{self, Body, Envelope, Part, RowGradients, Values};
 use windlass_transport::{Connection, Endpoint, FrameSender, Priority, bytes_of};
 use windlass_worker_core::{Pull, Push, Work};
 
@@ -38,6 +38,8 @@ pub(crate) struct ShardStream {
     codecs: Codecs,
     /// The learning rate of pushes, if not that of the plan.
     pub(crate) rate: Option<f32>,
+    /// The row gradients that the next push takes along.
+    pub(crate) rows: Vec<RowGradients>,
     /// Without this, a pull only waits.
     pub(crate) wants_values: bool,
 }
@@ -64,7 +66,7 @@ impl ShardStream {
         send(&mut sender, &mut buffer, envelope.header(Body::Open { shard }), shard).await?;
         let outbound = ShardRequests { shard, sender, buffer };
         let inbound = ShardReplies::new(shard, connection.clone(), receiver, codecs, silence);
-        Ok(Self { outbound, inbound, codecs, rate: None, wants_values: true })
+        Ok(Self { outbound, inbound, codecs, rate: None, rows: Vec::new(), wants_values: true })
     }
 
     /// Both ways, of which one may be waited for beside the other.
@@ -113,7 +115,11 @@ impl ShardStream {
         let (payload_bytes, _) = self.codecs.push.payload_bytes(parts.iter().map(|part| part.values));
         let pull = self.pull(pull);
         let body = Body::Push { push: self.push(push, parts, payload_bytes), pull };
+        if count == 0 {
+            return self.outbound.send(envelope, body, Vec::new()).await;
+        }
         let ShardRequests { sender, buffer, .. } = &mut self.outbound;
+        sender.meter_as_payload(body.row_bytes());
         encode(buffer, envelope, body)?;
         let lost = |e| ClientError::lost(shard, e);
         for number in 0..count {
@@ -131,10 +137,23 @@ impl ShardStream {
         pull.map(|(pull, stay)| wire::Pull { slices, ..self.inbound.expect(pull, stay) })
     }
 
-    fn push(&self, push: Push, parts: Vec<Part>, payload_bytes: u64) -> wire::Push {
-        let (codec, rate) = (self.codecs.push, self.rate);
+    fn push(&mut self, push: Push, parts: Vec<Part>, payload_bytes: u64) -> wire::Push {
+        let (codec, rate, rows) = (self.codecs.push, self.rate, std::mem::take(&mut self.rows));
         let Push { sequence, step, base, work: Work { client, examples, work, loss } } = push;
-        wire::Push { sequence, step, base, client, examples, work, loss, rate, codec, parts, payload_bytes }
+        wire::Push {
+            sequence,
+            step,
+            base,
+            client,
+            examples,
+            work,
+            loss,
+            rate,
+            codec,
+            parts,
+            rows,
+            payload_bytes,
+        }
     }
 
     /// Reads the payload of values into their places. `whole` says that each place must be filled.
@@ -145,6 +164,11 @@ impl ShardStream {
         whole: bool,
     ) -> Result<(), ClientError> {
         self.inbound.receive(values, places, whole).await
+    }
+
+    /// Reads the payload of rows.
+    pub(crate) async fn receive_rows(&mut self, rows: &mut [f32]) -> Result<(), ClientError> {
+        self.inbound.receive_rows(rows).await
     }
 
     pub(crate) async fn send(&mut self, envelope: Envelope, body: Body) -> Result<(), ClientError> {
@@ -200,6 +224,7 @@ fn encode(buffer: &mut AlignedVec<16>, envelope: Envelope, body: Body) -> Result
 
 impl ShardRequests {
     async fn send(&mut self, envelope: Envelope, body: Body, payload: Vec<Bytes>) -> Result<(), ClientError> {
+        self.sender.meter_as_payload(body.row_bytes());
         encode(&mut self.buffer, envelope, body)?;
         self.sender.send(&self.buffer, payload).await.map_err(|e| ClientError::lost(self.shard, e))
     }

@@ -78,10 +78,19 @@ impl Timeline {
 
     /// Records that the worker has waited for a call of a process group, which ran on another thread.
     pub fn waited(&self, since: Instant, now: Instant) {
+        self.interrupted(since, now, Activity::Wait);
+    }
+
+    /// Records a lookup of rows in the middle of a step.
+    pub(super) fn looked_up(&self, since: Instant, now: Instant) {
+        self.interrupted(since, now, Activity::Pull);
+    }
+
+    fn interrupted(&self, since: Instant, now: Instant, by: Activity) {
         let inner = &mut *self.0.lock();
         inner.cursor.get_or_insert(now);
         inner.until(since, Activity::Compute, None);
-        inner.until(now, Activity::Wait, None);
+        inner.until(now, by, None);
     }
 
     /// Ends a step that had no exchange of its own.

@@ -7,6 +7,7 @@ use bytemuck::{cast_slice, cast_slice_mut};
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 use windlass_common::blob::even_part;
+use windlass_common::embedding::Tables;
 use windlass_common::ids::ShardId;
 use windlass_common::slice_map::SliceMap;
 use windlass_common::wire::{Body, Fetch, PublicationId, STATE_BYTES_MAX, WorkCounts};
@@ -29,6 +30,7 @@ pub(super) async fn upload(
     number: u64,
     values: &[&[f32]],
     state: Option<&[&[u8]]>,
+    tables: &Tables,
 ) -> Result<WorkCounts, ClientError> {
     let (has_state, state) = (state.is_some(), state.unwrap_or_default());
     let in_values = &PieceMap::new(values.iter().map(|piece| piece.len()));
@@ -46,7 +48,14 @@ pub(super) async fn upload(
         let payload_bytes = parts.iter().map(|part| part.len() as u64).sum();
         let mut retries = 0;
         loop {
-            match upload_once(route, shard, Body::Upload { number, state_bytes, payload_bytes }, &parts).await
+            match upload_once(
+                route,
+                shard,
+                Body::Upload { number, state_bytes, payload_bytes },
+                &parts,
+                tables,
+            )
+            .await
             {
                 Err(error) => route.before_retry(error, &mut retries).await?,
                 counts => return counts,
@@ -62,8 +71,15 @@ async fn upload_once(
     shard: ShardId,
     body: Body,
     parts: &[&[u8]],
+    tables: &Tables,
 ) -> Result<WorkCounts, ClientError> {
     let CallStream { mut requests, mut replies } = route.open(shard, false).await?;
+    for (table, whole) in tables.iter() {
+        for block in whole.part(whole.spec().buckets_of(shard, route.shards())).blocks() {
+            requests.send(Body::TableBlock { shard, table, block }, None).await?;
+            route.moved();
+        }
+    }
     let pieces = parts.iter().flat_map(|part| part.chunks(PIECE_BYTES)).inspect(|_| route.moved());
     requests.send_in_pieces(body, pieces).await?;
     match replies.next().await? {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::task::block_in_place;
 use windlass_checkpoint::{
     Checkpoint, Contents, Damage, ExportError, Skipped, Store, StoreError, folder, list, manifest_file,
-    newest,
+    newest, tables_path,
 };
 use windlass_common::exit::Exit;
 use windlass_common::layout::Layout;
@@ -188,12 +188,14 @@ fn plan_and_layout(checkpoint: &Checkpoint) -> Result<(Plan, Layout), Damage> {
     let lengths =
         layout.variables().iter().map(|variable| (variable.name.as_str(), variable.shape.iter().product()));
     manifest.fits(lengths)?;
+    manifest.whole_tables(&plan.model.tables)?;
     Ok((plan, layout))
 }
 
 fn export(flags: &ExportFlags) -> Outcome<()> {
-    if flags.to.exists() {
-        return Err(Failure::usage(format!("{} already exists", flags.to.display()))
+    let tables = tables_path(&flags.to);
+    if let Some(file) = [&flags.to, &tables].into_iter().find(|file| file.exists()) {
+        return Err(Failure::usage(format!("{} already exists", file.display()))
             .with_hint("remove it, or choose another file with `--to`"));
     }
     let final_model = Path::new(&flags.place.place).join(MODEL_FILE);
@@ -218,7 +220,12 @@ fn export(flags: &ExportFlags) -> Outcome<()> {
         counted(layout.variables().len() as u64, "tensor"),
         counted(layout.total(), "parameter"),
         counted(manifest.examples, "example")
-    ))
+    ))?;
+    if plan.has_tables() {
+        let count = counted(plan.model.tables.len() as u64, "embedding table");
+        crate::ui::print(&format!("exported {count} to {}\n", tables.display()))?;
+    }
+    Ok(())
 }
 
 fn latest_valid(store: &Arc<dyn Store>) -> Outcome<Checkpoint> {
@@ -234,12 +241,17 @@ fn write(store: &Arc<dyn Store>, checkpoint: &Checkpoint, to: &Path) -> Outcome<
     let (plan, layout) = plan_and_layout(checkpoint).map_err(|damage| damage_failure(store, &damage))?;
     let shapes =
         layout.variables().iter().map(|variable| (variable.name.as_str(), variable.shape.as_slice()));
-    windlass_checkpoint::export(checkpoint, shapes, &plan.result_schema(), to).map_err(
-        |error| match error {
+    let tables = if plan.has_tables() {
+        checkpoint.export_tables(&plan.model.tables, &tables_path(to))
+    } else {
+        Ok(())
+    };
+    tables
+        .and_then(|()| windlass_checkpoint::export(checkpoint, shapes, &plan.result_schema(), to))
+        .map_err(|error| match error {
             ExportError::Damage(damage) => damage_failure(store, &damage),
             error @ ExportError::Write { .. } => Failure::of(Exit::System, error),
-        },
-    )?;
+        })?;
     Ok((plan, layout))
 }
 

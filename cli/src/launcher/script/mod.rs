@@ -20,7 +20,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 use windlass_common::exit::Exit;
 use windlass_common::ids::WorkerId;
-use windlass_common::plan::Plan;
+use windlass_common::plan::{Plan, final_checkpoint_timeout_s};
 use windlass_transport::Role;
 use windlass_worker::client::JoinOptions;
 use windlass_worker::loading::report_loading;
@@ -222,9 +222,16 @@ impl Script {
         });
     }
 
-    /// The number of parameters in the script's model, or 0 until it has declared one.
-    pub(super) fn declared_parameters(&self) -> u64 {
-        self.requests.model().borrow().as_ref().and_then(ModelSpec::parameter_count).unwrap_or(0)
+    pub(super) fn has_declared_model(&self) -> bool {
+        self.requests.model().borrow().is_some()
+    }
+
+    /// The seconds for the final checkpoint of the script's model, or 0 until it has declared one.
+    pub(super) fn final_checkpoint_timeout_s(&self) -> u64 {
+        let timeout = |model: &ModelSpec| {
+            final_checkpoint_timeout_s(model.parameter_count().unwrap_or(0), !model.tables.is_empty())
+        };
+        self.requests.model().borrow().as_ref().map_or(0, timeout)
     }
 
     /// Resolves when a process on this node has declared its model.

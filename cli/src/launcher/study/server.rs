@@ -139,6 +139,7 @@ fn start_from(file: &Path, description: Option<&Description>, directory: &Path, 
         plan,
         parameters,
         state,
+        Vec::new(),
         windlass_ps::Progress::default(),
     )
     .or_fail(Exit::System, "could not write the initial parameters")

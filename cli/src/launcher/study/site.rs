@@ -207,7 +207,7 @@ impl Trainer {
 
     fn check_joined(&self) -> Outcome<()> {
         match &self.source {
-            Source::Script(script) if script.declared_parameters() == 0 => Err(Script::never_joined()),
+            Source::Script(script) if !script.has_declared_model() => Err(Script::never_joined()),
             _ => Ok(()),
         }
     }

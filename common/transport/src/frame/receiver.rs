@@ -83,6 +83,13 @@ impl FrameReceiver {
         self.is_metered = is_metered;
     }
 
+    /// Meters this many bytes of a header as payload.
+    pub fn meter_as_payload(&self, bytes: usize) {
+        if self.is_metered {
+            self.counters.payload_received.fetch_add(bytes as u64, Ordering::Relaxed);
+        }
+    }
+
     /// Reads the next frame's header into `buffer`, replacing its content, and returns it; `None` if the
     /// stream ended cleanly between two frames. The caller must then read or skip exactly as much payload as
     /// the header says.

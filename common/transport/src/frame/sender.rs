@@ -79,6 +79,13 @@ impl FrameSender {
         self.is_metered = is_metered;
     }
 
+    /// Meters this many bytes of a header as payload.
+    pub fn meter_as_payload(&self, bytes: usize) {
+        if self.is_metered {
+            self.counters.payload_sent.fetch_add(bytes as u64, Ordering::Relaxed);
+        }
+    }
+
     /// Sets the priority of what is sent from now on.
     pub fn set_priority(&self, priority: Priority) {
         self.is_urgent.store(priority == Priority::High, Ordering::Relaxed);

@@ -145,6 +145,7 @@ fn push(worker: u32, sequence: u64) -> Body {
         codec: Codec::F32,
         parts: vec![Part { slice: 0, values: VALUES as u64 }],
         payload_bytes: VALUES as u64 * 4,
+        rows: Vec::new(),
     };
     let pull =
         Pull { step: Step(sequence + 1), have: None, slices: Vec::new(), codec: Codec::F32, in_place: false };

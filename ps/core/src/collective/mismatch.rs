@@ -37,6 +37,7 @@ fn describe(call: &Call, other: &Call) -> String {
         }
         (Operation::Mean { elements, .. }, _) => format!("{tag} (a mean of {elements} elements)"),
         (Operation::Combine { bytes, .. }, _) => format!("{tag} (a reduction of {bytes} bytes)"),
+        (Operation::UpdateRows, _) => format!("{tag} (an update of embedding tables)"),
         (Operation::Copy { bytes, .. }, _) => format!("{tag} (a copy of {bytes} bytes)"),
         (Operation::Gather { receivers: None }, _) => format!("{tag} (a gather to all workers)"),
         (Operation::Gather { receivers: Some(receivers) }, _) => {

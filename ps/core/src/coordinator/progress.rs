@@ -129,6 +129,7 @@ impl Progress {
             },
             workers: Vec::new(),
             shards: Vec::new(),
+            tables: Vec::new(),
             blocked: Vec::new(),
             placement: Vec::new(),
             checkpoints: CheckpointStatus::default(),

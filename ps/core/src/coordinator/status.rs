@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use windlass_common::ids::{ShardId, Step, WorkerId};
-use windlass_common::wire::{Blocked, METRICS_MAX, ShardReport, ShardStatus, Status, Wait, WorkerStatus};
+use windlass_common::wire::{
+    Blocked, METRICS_MAX, ShardReport, ShardStatus, Status, TableStatus, Wait, WorkerStatus,
+};
 
 use super::rounds::Rounds;
 use super::{Coordinator, Effect, explain};
@@ -61,6 +63,17 @@ impl ShardReports {
             silent_us: now.0.saturating_sub(at.0),
         };
         self.shards.iter().map(status).collect()
+    }
+
+    fn tables(&self) -> Vec<TableStatus> {
+        let mut parts = self.shards.values().map(|(_, report)| &report.tables);
+        let mut tables = parts.next().cloned().unwrap_or_default();
+        for of_shard in parts {
+            for (table, part) in tables.iter_mut().zip(of_shard) {
+                (table.rows, table.bytes) = (table.rows + part.rows, table.bytes + part.bytes);
+            }
+        }
+        tables
     }
 
     fn blocked(&self, now: Time) -> Vec<Blocked> {
@@ -125,6 +138,7 @@ impl Coordinator {
             workers: workers.collect(),
             sites: self.site_statuses(),
             shards: self.shard_reports.shards(now),
+            tables: self.shard_reports.tables(),
             blocked: self.shard_reports.blocked(now),
             checkpoints: self.checkpoints.status.clone(),
             placement: self.replica_statuses(),

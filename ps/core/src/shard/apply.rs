@@ -41,6 +41,7 @@ impl<B: PushedGradient> Shard<B> {
     ) {
         if self.is_held_for_all() {
             self.previous = Some(self.snapshot().as_pulled());
+            self.tables.retain_previous();
         }
         let first = members.values().next().and_then(|held| held.push.rate);
         let rate = first.unwrap_or_else(|| self.rate());
@@ -49,6 +50,7 @@ impl<B: PushedGradient> Shard<B> {
             None if self.is_combiner => self.export_mean(&members, out),
             None => self.combine(&members, rate),
         }
+        self.apply_pushed_rows(members.values(), |own| own.unwrap_or(rate));
         self.made.examples.0 += members.values().map(|h| h.push.work).sum::<u64>();
         self.made.at = now;
         self.open = self.open.next();
@@ -196,7 +198,7 @@ impl<B: PushedGradient> Shard<B> {
         let position = self.position();
         if self.snapshots.is_due(position) {
             let snapshot = self.snapshot().values_alone();
-            self.snapshots.keep(position, snapshot, out);
+            self.snapshots.keep(position, snapshot, &self.tables, out);
         }
     }
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use windlass_common::blob::Blob;
 use windlass_common::ids::{GroupId, Step, WorkerId};
-use windlass_common::wire::{Chunk, Reject, Wait};
+use windlass_common::wire::{Chunk, Operation, Reject, Wait};
 
-use super::{Effect, Reply, ScriptRequest, ScriptRequestKind, Shard};
+use super::{Effect, Reply, ScriptRequest, ScriptRequestKind, Shard, rows};
 use crate::collective::{self, Contribution, GroupCalls, Presence};
 use crate::ledger::Ledger;
 use crate::store::PushedGradient;
@@ -28,6 +28,14 @@ impl<B: PushedGradient> Shard<B> {
                 Ok(())
             }
             ScriptRequestKind::Upload(upload) => self.upload(session, from.worker, upload, out),
+            ScriptRequestKind::Lookup(step, request) => self
+                .lookup(from.worker, step, &request)
+                .map(|reply| out.push(Effect::Reply { session, reply })),
+            ScriptRequestKind::FetchTable(id) => {
+                let table = self.tables.get(id).map_err(rows::invalid)?.snapshot();
+                out.push(Effect::Reply { session, reply: Reply::Table([(id, table)].into_iter().collect()) });
+                Ok(())
+            }
             ScriptRequestKind::Fetch(wanted) => {
                 self.fetch(session, from.worker, wanted, out);
                 Ok(())
@@ -49,6 +57,13 @@ impl<B: PushedGradient> Shard<B> {
         let invalid = |reason| Reject::InvalidCall { reason };
         chunk.check(worker, self.shape.codecs).map_err(invalid)?;
         let (call, group, index) = (&chunk.call, chunk.call.group.id, chunk.index);
+        // Calls are neither replicated nor part of a cut. They are safe only where every failure rolls back.
+        if call.operation == Operation::UpdateRows && (self.averaging.is_none() || group != GroupId::WORLD) {
+            return Err(invalid(
+                "only all workers of an averaging run can update rows in a collective call".into(),
+            ));
+        }
+        self.check_rows(&chunk.rows)?;
         // Shards hear at different times that a worker has finished, so its chunks would count on only some.
         if call.id.stage != self.stage || self.ledger.is_done(worker) {
             return Err(Reject::OutOfStep { worker, tag: call.tag.clone() });
@@ -76,6 +91,9 @@ impl<B: PushedGradient> Shard<B> {
         let Some(calls) = self.groups.get_mut(&group).filter(|_| self.started) else { return };
         let presence = presence(&self.ledger, &self.exiting, self.stage.is_idle());
         let Some(complete) = calls.take_if_complete(index, presence, out) else { return };
+        if let Some(gradients) = complete.row_gradients() {
+            self.apply_summed_rows(gradients);
+        }
         let progress = match (group, index) {
             (GroupId::WORLD, 0) => self.count_work(now, &Vec::from_iter(complete.work()), out),
             _ => Default::default(),

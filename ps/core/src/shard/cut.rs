@@ -14,6 +14,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use windlass_common::embedding::Tables;
 use windlass_common::ids::{Examples, Lineage, RunId, Sequence, ShardId, Stage, Step, Version, WorkerId};
 use windlass_common::plan::{Plan, PlanError};
 use windlass_common::wire::{PublicationId, Report};
@@ -39,6 +40,8 @@ pub struct Image {
     pub residuals: Residuals,
     /// Its part of the script's state.
     pub script: ScriptState,
+    /// Its part of the embedding tables.
+    pub tables: Tables,
 }
 
 /// The state of a shard apart from its values.
@@ -102,8 +105,9 @@ impl<B: PushedGradient> Shard<B> {
         id: ShardId,
         image: Image,
     ) -> Result<Self, PlanError> {
-        let Image { state, slices, residuals, script } = image;
+        let Image { state, slices, residuals, script, tables } = image;
         let mut shard = Self::with_slices(plan, (run, lineage, id), state.version, slices)?;
+        shard.tables.replace(tables);
         shard.ledger = Ledger::restored(rules::outcomes_max(plan), &state.workers);
         shard.left = ResidualCollector::new(plan, residuals);
         shard.open = state.open;
@@ -124,7 +128,13 @@ impl<B: PushedGradient> Shard<B> {
     pub fn image(&self) -> Image {
         let residuals = self.left.as_ref().map(|left| left.table.image()).unwrap_or_default();
         let script = self.publications.state.clone();
-        Image { state: self.state(), slices: self.store.slices(), residuals, script }
+        Image {
+            state: self.state(),
+            slices: self.store.slices(),
+            residuals,
+            script,
+            tables: self.tables.snapshot(),
+        }
     }
 
     /// The state of the shard apart from its values.

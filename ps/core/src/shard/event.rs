@@ -1,12 +1,14 @@
 //! Lists everything that can happen to a shard, and everything it can ask for.
 
 use windlass_common::blob::Blob;
+use windlass_common::embedding::Tables;
 use windlass_common::ids::{
-    ClientId, Examples, Incarnation, Lineage, MembershipVersion, RunId, Sequence, Step, Version, WorkerId,
+    ClientId, Examples, Incarnation, Lineage, MembershipVersion, RunId, Sequence, Step, TableId, Version,
+    WorkerId,
 };
 use windlass_common::wire::{
     CallId, Chunk, ChunkResult, Envelope, Fetch, Order, Outcome, PublicationId, Pull, Push, Record, Reject,
-    Report, Resume, Wait, WorkCounts,
+    Report, Resume, RowRequest, Wait, WorkCounts,
 };
 
 use crate::SessionId;
@@ -21,7 +23,7 @@ pub enum Event<B> {
     Request(Request<B>),
     /// A worker sends a residual for a checkpoint.
     ResidualsSent(ResidualsSent),
-    /// A worker takes part in a collective call, publishes or fetches.
+    /// A worker takes part in a collective call, publishes, fetches or looks up rows.
     Script(ScriptRequest),
     /// An observer asks for the values at an evaluation point.
     PullSnapshot {
@@ -29,6 +31,15 @@ pub enum Event<B> {
         session: SessionId,
         /// The number of the evaluation point.
         point: u64,
+    },
+    /// An observer asks for rows as they were at an evaluation point.
+    LookupSnapshot {
+        /// Where the answer goes.
+        session: SessionId,
+        /// The number of the evaluation point.
+        point: u64,
+        /// The ids.
+        request: RowRequest,
     },
     /// A stream has ended, and no answer can be sent there any more.
     Closed {
@@ -82,6 +93,10 @@ pub enum ScriptRequestKind {
     Upload(Upload),
     /// The current parameters and the script's state.
     Fetch(Fetch),
+    /// The rows that the worker computes this step on.
+    Lookup(Step, RowRequest),
+    /// The shard's whole part of an embedding table.
+    FetchTable(TableId),
 }
 
 /// A part of a worker's residuals for a checkpoint.
@@ -156,6 +171,8 @@ pub enum Effect {
     Final {
         /// The values.
         snapshot: Snapshot,
+        /// The embedding tables.
+        tables: Tables,
         /// Pushes that count on other shards and not on this one.
         partial: u64,
     },
@@ -257,6 +274,10 @@ pub enum Reply {
         /// Its part of the script's state.
         state: ScriptState,
     },
+    /// The rows that were looked up, end to end.
+    Rows(Vec<f32>),
+    /// A snapshot of the table that was asked for.
+    Table(Tables),
     /// The evaluation point has not been reached.
     NotReached {
         /// Its number.

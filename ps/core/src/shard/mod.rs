@@ -14,6 +14,7 @@ mod pull;
 mod push;
 mod replication_log;
 mod report;
+mod rows;
 mod snapshots;
 mod stages;
 
@@ -23,6 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use windlass_common::codec::{Codec, Patch};
+use windlass_common::embedding::Tables;
 use windlass_common::ids::{
     GroupId, Incarnation, Lineage, MembershipVersion, RunId, ShardId, Stage, Step, Version, WorkerId,
 };
@@ -89,6 +91,7 @@ pub struct Shard<B> {
     goal: Goal,
     store: Store,
     ledger: Ledger,
+    tables: Tables,
     started: bool,
     /// The first step that has not been applied.
     open: Step,
@@ -233,6 +236,7 @@ impl<B: PushedGradient> Shard<B> {
             schedule: plan.schedule.clone(),
             goal: plan.goal(),
             store,
+            tables: Tables::new(plan, id),
             ledger: Ledger::new(rules::outcomes_max(plan)),
             started: false,
             open: Step(0),
@@ -307,6 +311,9 @@ impl<B: PushedGradient> Shard<B> {
             Event::ResidualsSent(given) => self.given(now, given, out),
             Event::Script(request) => self.script_request(now, request, out),
             Event::PullSnapshot { session, point } => self.snapshots.ask(now, session, point, out),
+            Event::LookupSnapshot { session, point, request } => {
+                self.lookup_snapshot(session, point, &request, out)
+            }
             Event::Closed { session } => {
                 self.parked.retain(|_, p| p.session != session);
                 self.aside.retain(|_, r| r.session != session);

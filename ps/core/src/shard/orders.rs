@@ -120,7 +120,8 @@ impl<B: PushedGradient> Shard<B> {
             }
             Order::Finalize => {
                 let snapshot = self.snapshot().values_alone();
-                out.push(Effect::Final { snapshot, partial: self.partial });
+                self.report_final_tables(out);
+                out.push(Effect::Final { snapshot, tables: self.tables.snapshot(), partial: self.partial });
             }
             Order::Logged { records } => self.logged(records),
             Order::Pause { checkpoint } => self.pause(checkpoint, out),

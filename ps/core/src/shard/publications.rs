@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use windlass_common::blob::{Blob, even_part};
+use windlass_common::embedding::Tables;
 use windlass_common::ids::{Version, WorkerId};
 use windlass_common::wire::{Fetch, PublicationId, Reject, StateSize, WorkCounts};
 
@@ -39,6 +40,8 @@ pub struct Upload {
     pub slices: Vec<SliceValues>,
     /// The new state; `None` keeps the stored one.
     pub state: Option<ScriptState>,
+    /// The shard's part of the embedding tables that are replaced.
+    pub tables: Tables,
 }
 
 /// What a shard has of publications.
@@ -110,9 +113,12 @@ impl<B: PushedGradient> Shard<B> {
         out: &mut Vec<Effect>,
     ) {
         let latest = self.publications.uploads.get_mut(&worker).filter(|(latest, _)| *latest == number);
-        let Some(Upload { slices, state, .. }) = latest.and_then(|(_, upload)| upload.take()) else { return };
+        let Some(Upload { slices, state, tables, .. }) = latest.and_then(|(_, upload)| upload.take()) else {
+            return;
+        };
+        self.tables.replace(tables.clone());
         let Some(averaging) = &mut self.averaging else {
-            self.log_assignment(publication, &slices, state.as_ref(), out);
+            self.log_assignment(publication, &slices, state.as_ref(), tables, out);
             self.assign_between_steps(publication, slices, state);
             return;
         };

@@ -66,7 +66,7 @@ impl<B: PushedGradient> Shard<B> {
     }
 
     /// Whether a worker makes no further push in this stage.
-    fn has_stopped(&self, worker: WorkerId) -> bool {
+    pub(super) fn has_stopped(&self, worker: WorkerId) -> bool {
         self.ledger.is_done(worker) || self.stage.is_idle()
     }
 

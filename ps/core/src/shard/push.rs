@@ -24,6 +24,7 @@ impl<B: PushedGradient> Shard<B> {
             return Err(Reject::NotStarted);
         }
         self.shape.check_push(&held.push)?;
+        self.check_rows(&held.push.rows)?;
         let count = held.gradient.as_ref().map_or(0, PushedGradient::count) as u64;
         if count != self.shape.values() {
             let found = count * 4;
@@ -87,6 +88,8 @@ impl<B: PushedGradient> Shard<B> {
                 };
                 self.take(worker, client, sequence, step.next());
                 self.store.apply(combined, rate);
+                let scaled = |own| rules::scaled_rate(scaling, own, newest.0 - base.0);
+                self.apply_pushed_rows([&held].into_iter(), |own| own.map_or(rate, scaled));
                 self.applied_at_once(now, &held, worker, out);
                 Ok(())
             }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use windlass_common::blob::Blob;
 use windlass_common::codec::Patch;
+use windlass_common::embedding::Tables;
 use windlass_common::ids::{Lineage, RunId, ShardId, Version, WorkerId};
 use windlass_common::kernels::reduce;
 use windlass_common::optimizer::State;
@@ -44,6 +45,14 @@ pub enum LoggedFloats<B> {
     Gradient(B),
     /// Vectors, sent end to end.
     Pieces(Vec<Arc<Vec<f32>>>),
+    /// The same, and embedding tables, whose blocks are sent ahead of the entry.
+    WithTables(Vec<Arc<Vec<f32>>>, Tables),
+}
+
+impl<B> LoggedFloats<B> {
+    fn with_tables(pieces: Vec<Arc<Vec<f32>>>, tables: Tables) -> Self {
+        if tables.is_empty() { Self::Pieces(pieces) } else { Self::WithTables(pieces, tables) }
+    }
 }
 
 /// Why a standby cannot apply a log entry.
@@ -109,7 +118,11 @@ impl<B: PushedGradient> Shard<B> {
         self.log.untold.clear();
         self.log.is_told = true;
         let (whole, floats) = self.whole();
-        self.tell(LogEntry::Whole(Box::new(whole)), LoggedFloats::Pieces(floats), out);
+        self.tell(
+            LogEntry::Whole(Box::new(whole)),
+            LoggedFloats::with_tables(floats, self.tables.clone()),
+            out,
+        );
         let held: Vec<_> =
             self.held.iter().filter_map(|(e, h)| Some((h.logged(e.worker), h.gradient.clone()?))).collect();
         // If a step takes one push of every worker, their mean follows when all have come.
@@ -201,12 +214,13 @@ impl<B: PushedGradient> Shard<B> {
         publication: PublicationId,
         slices: &[SliceValues],
         state: Option<&ScriptState>,
+        tables: Tables,
         out: &mut Vec<Effect>,
     ) {
         let floats = Vec::from_iter(slices.iter().chain(state.map(|state| state.part.words())).cloned());
         let payload_bytes = floats.iter().map(|floats| 4 * floats.len() as u64).sum();
         let log_entry = LogEntry::Assign { publication, state: state.map(ScriptState::size), payload_bytes };
-        self.tell(log_entry, LoggedFloats::Pieces(floats), out);
+        self.tell(log_entry, LoggedFloats::with_tables(floats, tables), out);
     }
 
     /// Repeats an assignment on the standby.
@@ -286,7 +300,7 @@ impl<B: PushedGradient> Shard<B> {
         self.lineage
     }
 
-    /// A digest of the values, the optimizer's state and the clocks, the same on every copy.
+    /// A digest of the values, the optimizer's state, the clocks and some of the rows, the same on every copy.
     pub fn digest(&self) -> u64 {
         let mut lanes = [0x9e37_79b9_7f4a_7c15_u64; 8];
         let mut add = |lane: usize, value: u64| {
@@ -301,6 +315,7 @@ impl<B: PushedGradient> Shard<B> {
             }
             add(0, slice.state.updates);
         }
+        self.tables.iter().for_each(|(_, table)| add(2, table.digest(self.store.version().0 / DIGEST_EVERY)));
         let clocks = self.ledger.unsettled().flat_map(|(worker, sequence)| {
             let clock = self.ledger.clock(worker).unwrap_or_default();
             [worker.0.into(), sequence.0, clock.0]
@@ -377,6 +392,7 @@ impl<B: PushedGradient> Shard<B> {
         (run, lineage, id): (RunId, Lineage, ShardId),
         whole: ShardCopy,
         floats: &[f32],
+        tables: Tables,
     ) -> Result<Self, ReplicationError> {
         let placed = |error: PlanError| ReplicationError::Refused(error.to_string());
         let shape = Shape::new(&plan.placement().map_err(placed)?, id, plan.codecs);
@@ -403,6 +419,7 @@ impl<B: PushedGradient> Shard<B> {
         });
         let slices = slices.collect();
         let mut shard = Self::with_slices(plan, (run, lineage, id), whole.version, slices).map_err(placed)?;
+        shard.tables.replace(tables);
         shard.stage = whole.stage;
         shard.publications = Publications::restored(whole.publication, whole.assignments, state);
         shard.previous = whole.previous.map(|p| {
@@ -425,7 +442,12 @@ impl<B: PushedGradient> Shard<B> {
     }
 
     /// Applies a log entry. The effects are dropped, since a copy answers no worker.
-    pub(crate) fn follow(&mut self, log_entry: LogEntry, floats: B) -> Result<(), ReplicationError> {
+    pub(crate) fn follow(
+        &mut self,
+        log_entry: LogEntry,
+        floats: B,
+        tables: Tables,
+    ) -> Result<(), ReplicationError> {
         let mut unheard = Vec::new();
         match log_entry {
             LogEntry::Held(logged) => {
@@ -453,6 +475,7 @@ impl<B: PushedGradient> Shard<B> {
                         let what = format!("push {} of {worker} is out of order", push.sequence);
                         return Err(ReplicationError::Refused(what));
                     }
+                    self.tables.check_gradients(&push.rows).map_err(ReplicationError::Refused)?;
                     self.ledger.take(worker, push.step.next());
                     if let Some(left) = &mut self.left {
                         left.taken(push.client, worker, push.sequence);
@@ -463,6 +486,7 @@ impl<B: PushedGradient> Shard<B> {
             }
             LogEntry::Order { at_us, order } => self.order(Time(at_us), order, &mut unheard),
             LogEntry::Assign { publication, state, .. } => {
+                self.tables.replace(tables);
                 self.follow_assignment(publication, state, floats.floats())?
             }
             LogEntry::Digest { version, digest: expected } => {
@@ -486,6 +510,7 @@ impl<B: PushedGradient> Shard<B> {
     pub fn into_lineage(mut self, lineage: Lineage, logged: u64, out: &mut Vec<Effect>) -> Self {
         self.lineage = lineage;
         self.started = false;
+        self.told = Time(0);
         self.groups.clear();
         let Publications { last, assignments, state, .. } = std::mem::take(&mut self.publications);
         self.publications = Publications::restored(last, assignments, state);

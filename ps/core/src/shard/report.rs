@@ -21,6 +21,15 @@ impl<B: PushedGradient> Shard<B> {
         }
     }
 
+    /// Reports the exact size of the embedding tables for the run's summary. No later report replaces it.
+    pub(super) fn report_final_tables(&mut self, out: &mut Vec<Effect>) {
+        if !self.tables.is_empty() {
+            self.told = Time(u64::MAX);
+            let report = ShardReport { tables: self.table_statuses(true), ..self.shard_report() };
+            out.push(Effect::Report(Report::Shard(report)));
+        }
+    }
+
     /// The state of the shard. The shell adds the length of its queue.
     fn shard_report(&self) -> ShardReport {
         let missing = OnceCell::new();
@@ -29,7 +38,8 @@ impl<B: PushedGradient> Shard<B> {
             let wait = self.wait(worker, step, || missing.get_or_init(|| self.missing()).clone())?;
             Some((worker, step, wait))
         });
-        let of_values = self.store.bytes();
+        let tables = self.table_statuses(false);
+        let of_values = self.store.bytes() + tables.iter().map(|table| table.bytes).sum::<u64>();
         let gradients = self.held.len() as u64 * self.shape.values() * 4;
         // In f32 the gradient's own bytes are the encoded push.
         let written = match self.is_replicated() && self.shape.codecs.push != Codec::F32 {
@@ -45,6 +55,7 @@ impl<B: PushedGradient> Shard<B> {
             queue: 0,
             held: u32::try_from(self.held.len()).unwrap_or(u32::MAX),
             bytes: of_values + gradients + written + kept + 4 * self.left_out() + of_script,
+            tables,
             parked: u32::try_from(self.parked.len()).unwrap_or(u32::MAX),
             blocked: blocked.chain(self.waiting_calls()).take(BLOCKED_MAX).collect(),
         }

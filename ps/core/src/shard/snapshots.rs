@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use windlass_common::plan::Plan;
+use windlass_common::embedding::Tables;
+use windlass_common::plan::{OWN_MODEL, Plan};
 
-use super::WAITING_NOTICE_S;
+use super::{SNAPSHOT_BYTES, WAITING_NOTICE_S};
 use crate::shard::event::{Effect, Reply};
 use crate::store::Snapshot;
 use crate::{SessionId, Time};
@@ -25,6 +26,10 @@ pub(crate) struct Snapshots {
     /// The first point that is kept.
     first: u64,
     kept: VecDeque<(u64, Snapshot)>,
+    /// The embedding tables at those points, and this shard's share of the memory for them. Only built-in models are
+    /// evaluated on their tables, so the others have no share.
+    tables: BTreeMap<u64, Tables>,
+    table_bytes_max: Option<u64>,
     /// The point that the next snapshot would be kept for.
     next: u64,
     waiters: BTreeMap<SessionId, Waiter>,
@@ -49,6 +54,9 @@ impl Snapshots {
             most,
             first,
             kept: VecDeque::new(),
+            tables: BTreeMap::new(),
+            table_bytes_max: (plan.has_tables() && plan.model.name != OWN_MODEL)
+                .then(|| SNAPSHOT_BYTES / u64::from(plan.cluster.shards())),
             next: first,
             waiters: BTreeMap::new(),
             ended: false,
@@ -58,6 +66,7 @@ impl Snapshots {
     /// Notes that the shard begins with values at this position. The points before it are gone.
     pub(crate) fn go_on_at(&mut self, position: u64) {
         self.kept.clear();
+        self.tables.clear();
         self.next = (position / self.every).max(self.first);
     }
 
@@ -75,16 +84,26 @@ impl Snapshots {
             .take_while(move |(p, _)| *p > point)
     }
 
+    /// The embedding tables at a point that is still retained.
+    pub(crate) fn tables(&self, point: u64) -> Option<&Tables> {
+        self.tables.get(&point)
+    }
+
     /// Whether the next point has been reached.
     pub(crate) fn is_due(&self, position: u64) -> bool {
         !self.ended && position / self.every >= self.next
     }
 
     /// Keeps the values for the point that they have reached.
-    pub(crate) fn keep(&mut self, position: u64, snapshot: Snapshot, out: &mut Vec<Effect>) {
+    pub(crate) fn keep(&mut self, position: u64, snapshot: Snapshot, tables: &Tables, out: &mut Vec<Effect>) {
         let point = position / self.every;
-        if self.kept.len() == self.most {
+        if let Some(bytes_max) = self.table_bytes_max {
+            self.most = self.most.min((bytes_max / tables.bytes().max(1)).max(SNAPSHOTS_MIN) as usize);
+            self.tables.insert(point, tables.snapshot());
+        }
+        while self.kept.len() >= self.most {
             self.kept.pop_front();
+            self.tables.pop_first();
         }
         self.kept.push_back((point, snapshot));
         self.next = point + 1;

@@ -302,7 +302,12 @@ impl<'a> Client<'a> {
                 part: Blob::from(&state[even_part(state.len() as u64, shards, shard.0)]),
                 total: state.len() as u64,
             };
-            ScriptRequestKind::Upload(Upload { number, slices: slices.collect(), state: state.map(part) })
+            ScriptRequestKind::Upload(Upload {
+                number,
+                slices: slices.collect(),
+                state: state.map(part),
+                tables: Default::default(),
+            })
         };
         let Reply::Uploaded { counts } = self.ask_shards(upload).await.remove(0) else {
             panic!("an upload is rejected")
@@ -412,6 +417,7 @@ impl<'a> Client<'a> {
                 codec,
                 parts,
                 payload_bytes,
+                rows: Vec::new(),
             };
             (push, vec![gradient; elements as usize])
         });

@@ -374,7 +374,7 @@ impl<'a> World<'a> {
                     );
                     continue;
                 }
-                shard::Effect::Final { snapshot, partial } => {
+                shard::Effect::Final { snapshot, partial, .. } => {
                     self.results.insert(id, snapshot.values().cloned().collect());
                     Report::Final {
                         version: snapshot.version,

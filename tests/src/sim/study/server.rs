@@ -225,7 +225,7 @@ impl World<'_> {
                 self.export(shard, what, &pieces);
                 None
             }
-            shard::Effect::Final { snapshot, partial } => {
+            shard::Effect::Final { snapshot, partial, .. } => {
                 self.check_part(shard, snapshot.values(), self.oracle.model(), "the final model");
                 let (version, examples) = (snapshot.version, snapshot.examples);
                 Some(Report::Final { version, examples, partial, payload_bytes: 0 })

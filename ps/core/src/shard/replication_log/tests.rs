@@ -166,6 +166,7 @@ impl Script {
             codec: self.plan.codecs.push,
             parts: shard.shape().parts.clone(),
             payload_bytes: self.plan.codecs.push.payload_bytes(lengths).1,
+            rows: Vec::new(),
         };
         let pull = Pull {
             step: step.next(),
@@ -219,8 +220,14 @@ impl Pair {
                         written.unwrap_or(4 * len(&floats)),
                         "{log_entry:?}"
                     );
-                    let taken =
-                        self.standby.take(&self.plan, Lineage(0), number, log_entry, end_to_end(floats));
+                    let taken = self.standby.take(
+                        &self.plan,
+                        Lineage(0),
+                        number,
+                        log_entry,
+                        end_to_end(floats),
+                        Default::default(),
+                    );
                     assert_eq!(taken, Ok(number));
                 }
                 Effect::Record(record) => self.records.push(*record),
@@ -250,7 +257,9 @@ fn end_to_end(floats: LoggedFloats<Vec<f32>>) -> Vec<f32> {
     match floats {
         LoggedFloats::None => Vec::new(),
         LoggedFloats::Gradient(gradient) => gradient,
-        LoggedFloats::Pieces(pieces) => pieces.iter().flat_map(|p| p.iter().copied()).collect(),
+        LoggedFloats::Pieces(pieces) | LoggedFloats::WithTables(pieces, _) => {
+            pieces.iter().flat_map(|p| p.iter().copied()).collect()
+        }
     }
 }
 
@@ -258,7 +267,9 @@ fn len(floats: &LoggedFloats<Vec<f32>>) -> u64 {
     match floats {
         LoggedFloats::None => 0,
         LoggedFloats::Gradient(gradient) => gradient.len() as u64,
-        LoggedFloats::Pieces(pieces) => pieces.iter().map(|p| p.len() as u64).sum(),
+        LoggedFloats::Pieces(pieces) | LoggedFloats::WithTables(pieces, _) => {
+            pieces.iter().map(|p| p.len() as u64).sum()
+        }
     }
 }
 
@@ -443,7 +454,7 @@ fn a_standby_takes_nothing_of_another_lineage_nor_what_leaves_something_out() {
     let mut pair = Pair::new(&plan);
     pair.fill();
     let mut take = |lineage, number, log_entry| {
-        pair.standby.take(&plan, Lineage(lineage), number, log_entry, Vec::new())
+        pair.standby.take(&plan, Lineage(lineage), number, log_entry, Vec::new(), Default::default())
     };
     let order = || LogEntry::Order { at_us: 0, order: Order::Start };
     for lineage in [1, 2] {
@@ -455,11 +466,16 @@ fn a_standby_takes_nothing_of_another_lineage_nor_what_leaves_something_out() {
     assert_eq!(take(0, 3, order()), Ok(3));
     assert!(pair.standby.full().is_some(), "what is refused changes nothing");
     let digest = pair.primary.digest() ^ 1;
-    let mut take = |number, log_entry| pair.standby.take(&plan, Lineage(0), number, log_entry, Vec::new());
+    let mut take = |number, log_entry| {
+        pair.standby.take(&plan, Lineage(0), number, log_entry, Vec::new(), Default::default())
+    };
     assert!(matches!(take(4, LogEntry::Digest { version: Version(0), digest }), Err(Refused::Entry(_))));
     assert!(pair.standby.full().is_none(), "one that is other than its primary is of no use");
     let mut empty = Standby::<Vec<f32>>::new(RunId(7), Lineage(0), SHARD);
-    assert_eq!(empty.take(&plan, Lineage(0), 1, order(), Vec::new()), Err(ReplicationError::Empty.into()));
+    assert_eq!(
+        empty.take(&plan, Lineage(0), 1, order(), Vec::new(), Default::default()),
+        Err(ReplicationError::Empty.into())
+    );
     assert!(empty.into_full().is_none());
 }
 

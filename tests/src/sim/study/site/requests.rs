@@ -37,6 +37,7 @@ impl World<'_> {
                 codec,
                 parts,
                 payload_bytes,
+                rows: Vec::new(),
             };
             (push, part_of(&self.slices, shard, &update.elements))
         });

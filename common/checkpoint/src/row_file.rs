@@ -1,0 +1,186 @@
+//! Writes and reads the file in which a checkpoint holds one shard's part of the embedding tables.
+//!
+//! The file has, for each table, the records of its rows and then those of its candidates. Only the manifest describes it.
+
+use std::io::{self, Read};
+use std::ops::Range;
+
+use bytemuck::{cast_slice, cast_slice_mut};
+use serde::{Deserialize, Serialize};
+use windlass_common::embedding::{RecordKind, Table, TableSpec};
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::content::PIECE_BYTES;
+use crate::error::{Damage, StoreError};
+use crate::name;
+use crate::shard_file::hex;
+use crate::store::{Store, StoredFile};
+
+/// A shard's rows, as the manifest describes them.
+#[derive(Serialize, Deserialize, Clone, Debug, PartialEq)]
+#[serde(deny_unknown_fields)]
+pub struct RowFile {
+    /// Its name in the store.
+    pub name: String,
+    /// Its length.
+    pub bytes: u64,
+    /// XXH3 of its bytes, as 32 hexadecimal digits.
+    pub xxh3: String,
+    /// One entry for each table of the plan.
+    pub tables: Vec<TableEntry>,
+}
+
+/// One table's part of a [`RowFile`].
+#[derive(Serialize, Deserialize, Clone, Debug, PartialEq)]
+#[serde(deny_unknown_fields)]
+pub struct TableEntry {
+    /// The hash buckets in this file.
+    pub buckets: Range<u32>,
+    /// The seed of the initial rows.
+    pub seed: u64,
+    /// The number of updates that these buckets have had.
+    pub step: u64,
+    /// The number of rows.
+    pub rows: u64,
+    /// The number of ids that wait for admission.
+    pub candidates: u64,
+}
+
+impl TableEntry {
+    fn counts(&self) -> [(RecordKind, u64); 2] {
+        [(RecordKind::Row, self.rows), (RecordKind::Candidate, self.candidates)]
+    }
+
+    fn bytes(&self, spec: &TableSpec) -> u128 {
+        self.counts()
+            .iter()
+            .map(|&(kind, count)| 4 * u128::from(count) * spec.layout().words(kind) as u128)
+            .sum()
+    }
+}
+
+/// One table's records, which are produced block by block while they are written.
+#[allow(missing_debug_implementations, reason = "an iterator has none")]
+pub struct TablePart<'a> {
+    pub(crate) spec: &'a TableSpec,
+    pub(crate) entry: TableEntry,
+    pub(crate) blocks: Box<dyn Iterator<Item = io::Result<Vec<u32>>> + Send + 'a>,
+}
+
+impl<'a> From<&'a Table> for TablePart<'a> {
+    fn from(table: &'a Table) -> Self {
+        let [rows, candidates] = [RecordKind::Row, RecordKind::Candidate].map(|kind| table.count(kind));
+        Self {
+            spec: table.spec(),
+            entry: TableEntry {
+                buckets: table.buckets(),
+                seed: table.seed(),
+                step: table.step(),
+                rows,
+                candidates,
+            },
+            blocks: Box::new(
+                table.records(RecordKind::Row).chain(table.records(RecordKind::Candidate)).map(Ok),
+            ),
+        }
+    }
+}
+
+/// Writes a shard's rows as a file of the checkpoint of this number. Without tables, there is no file.
+///
+/// # Errors
+/// If the store cannot write the file, or a part cannot be read.
+pub fn write_rows(
+    store: &dyn Store,
+    number: u64,
+    shard: u32,
+    parts: Vec<TablePart<'_>>,
+) -> Result<Option<RowFile>, StoreError> {
+    if parts.is_empty() {
+        return Ok(None);
+    }
+    let (name, mut hash) = (name::row_file(number, shard), Xxh3::new());
+    let bytes = parts.iter().map(|part| part.entry.bytes(part.spec) as u64).sum();
+    let tables = parts.iter().map(|part| part.entry.clone()).collect();
+    let mut pieces = parts.into_iter().flat_map(|part| part.blocks).map(|block| {
+        let piece: Vec<u8> = cast_slice(&block?).to_vec();
+        hash.update(&piece);
+        Ok(piece.into())
+    });
+    store.put_pieces(&name, bytes, &mut pieces)?;
+    Ok(Some(RowFile { name, bytes, xxh3: hex(hash.digest128()), tables }))
+}
+
+impl RowFile {
+    /// Checks that the file has the length that these tables give it.
+    pub(crate) fn check_fits(&self, specs: &[TableSpec]) -> Result<(), Damage> {
+        let bytes: u128 = self.tables.iter().zip(specs).map(|(entry, spec)| entry.bytes(spec)).sum();
+        match self.tables.len() == specs.len() && bytes == u128::from(self.bytes) {
+            true => Ok(()),
+            false => Err(Damage::malformed(&self.name, "it does not hold the embedding tables of the plan")),
+        }
+    }
+
+    /// Passes each block of records to `each`, with the index of its table. If this fails, the blocks may have been wrong.
+    pub(crate) fn scan(
+        &self,
+        store: &dyn Store,
+        specs: &[TableSpec],
+        mut each: impl FnMut(usize, RecordKind, &[u32]),
+    ) -> Result<(), Damage> {
+        let mut reader = Reader::open(store, self)?;
+        for (index, (entry, spec)) in self.tables.iter().zip(specs).enumerate() {
+            for (kind, count) in entry.counts() {
+                let (words, block) = (spec.layout().words(kind), spec.layout().block_records(kind));
+                reader.read(count as usize * words, block * words, |records| each(index, kind, records))?;
+            }
+        }
+        reader.finish()
+    }
+
+    /// Checks the file's length and checksum.
+    pub(crate) fn verify(&self, store: &dyn Store) -> Result<(), Damage> {
+        let mut reader = Reader::open(store, self)?;
+        reader.read(self.bytes as usize / 4, PIECE_BYTES as usize / 4, |_| {})?;
+        reader.finish()
+    }
+}
+
+struct Reader<'a> {
+    file: &'a RowFile,
+    stored: StoredFile<'a>,
+    hash: Xxh3,
+}
+
+impl<'a> Reader<'a> {
+    fn open(store: &'a dyn Store, file: &'a RowFile) -> Result<Self, Damage> {
+        let stored = store.open(&file.name).map_err(|error| Damage::of_read(&file.name, error))?;
+        if stored.bytes != file.bytes {
+            return Err(Damage::Length { file: file.name.clone(), found: stored.bytes, right: file.bytes });
+        }
+        Ok(Self { file, stored, hash: Xxh3::new() })
+    }
+
+    fn read(&mut self, words: usize, block_words: usize, mut each: impl FnMut(&[u32])) -> Result<(), Damage> {
+        let mut buffer = vec![0_u32; words.min(block_words)];
+        for done in (0..words).step_by(block_words) {
+            let block = &mut buffer[..block_words.min(words - done)];
+            let read = self.stored.reader.read_exact(cast_slice_mut(block));
+            read.map_err(|error| {
+                Damage::Unread(StoreError::failed("read", self.stored.location.clone(), &error))
+            })?;
+            self.hash.update(cast_slice(block));
+            each(block);
+        }
+        Ok(())
+    }
+
+    fn finish(self) -> Result<(), Damage> {
+        match hex(self.hash.digest128()) {
+            found if found == self.file.xxh3 => Ok(()),
+            found => {
+                Err(Damage::Checksum { file: self.file.name.clone(), found, right: self.file.xxh3.clone() })
+            }
+        }
+    }
+}

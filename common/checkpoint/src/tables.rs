@@ -1,0 +1,88 @@
+//! Restores and exports the embedding tables of a checkpoint, whichever shards wrote them.
+
+use std::path::Path;
+
+use windlass_common::embedding::{RecordKind, Table, TableSpec, Tables};
+use windlass_common::ids::{ShardId, TableId};
+
+use crate::checkpoint::Checkpoint;
+use crate::error::Damage;
+use crate::export::ExportError;
+use crate::manifest::Manifest;
+use crate::name;
+use crate::row_file::TableEntry;
+use crate::tables_writer::{ExportedTable, TablesWriter};
+
+impl Manifest {
+    /// An entry for each whole table.
+    ///
+    /// # Errors
+    /// If the files do not hold every bucket of these tables exactly once.
+    pub fn whole_tables(&self, specs: &[TableSpec]) -> Result<Vec<TableEntry>, Damage> {
+        self.row_files().try_for_each(|file| file.check_fits(specs))?;
+        let join = |whole: TableEntry, part: &TableEntry| {
+            (whole.buckets.end == part.buckets.start).then(|| TableEntry {
+                buckets: 0..part.buckets.end,
+                seed: part.seed,
+                // A push of a worker that died may have reached only some shards.
+                step: whole.step.max(part.step),
+                rows: whole.rows + part.rows,
+                candidates: whole.candidates + part.candidates,
+            })
+        };
+        let whole = |(index, spec): (usize, &TableSpec)| {
+            let empty = TableEntry { buckets: 0..0, seed: 0, step: 0, rows: 0, candidates: 0 };
+            let whole = self.row_files().map(|file| &file.tables[index]).try_fold(empty, join);
+            whole.filter(|whole| whole.buckets.end == spec.bucket_count()).ok_or_else(|| {
+                let why = format!("the files do not cover the embedding table {}", spec.name);
+                Damage::malformed(&name::manifest_file(self.number), why)
+            })
+        };
+        specs.iter().enumerate().map(whole).collect()
+    }
+}
+
+impl Checkpoint {
+    /// Reads a shard's part of the tables. Files with none of its buckets are not opened.
+    ///
+    /// # Errors
+    /// If a file is damaged, or the checkpoint has other tables.
+    pub fn read_tables(&self, specs: &[TableSpec], shard: ShardId, shards: u32) -> Result<Tables, Damage> {
+        let (manifest, mut tables) = (self.manifest(), Vec::new());
+        let own = manifest.files.get(shard.index()).filter(|_| manifest.files.len() == shards as usize);
+        for (index, (spec, whole)) in specs.iter().zip(manifest.whole_tables(specs)?).enumerate() {
+            let step = own.and_then(|own| own.rows.as_ref()).map_or(whole.step, |own| own.tables[index].step);
+            tables.push(Table::new(spec.clone(), spec.buckets_of(shard, shards), whole.seed, step));
+        }
+        for file in manifest.row_files() {
+            let overlaps = |(entry, table): (&TableEntry, &Table)| {
+                entry.buckets.start.max(table.buckets().start) < entry.buckets.end.min(table.buckets().end)
+            };
+            if file.tables.iter().zip(&tables).any(overlaps) {
+                file.scan(self.store(), specs, |index, kind, records| tables[index].insert(kind, records))?;
+            }
+        }
+        Ok((0..).map(TableId).zip(tables).collect())
+    }
+
+    /// Writes the ids and the rows of these tables to a file, whole or not at all.
+    ///
+    /// # Errors
+    /// As [`read_tables`](Self::read_tables), or if the file cannot be written.
+    pub fn export_tables(&self, specs: &[TableSpec], path: &Path) -> Result<(), ExportError> {
+        let unwritten = |source| ExportError::Write { path: path.display().to_string(), source };
+        let whole = specs.iter().zip(self.manifest().whole_tables(specs)?);
+        let tables = whole.map(|(spec, TableEntry { seed, rows, .. })| ExportedTable { spec, seed, rows });
+        let mut writer = TablesWriter::create(path, &Vec::from_iter(tables)).map_err(unwritten)?;
+        for file in self.manifest().row_files() {
+            let mut written = Ok(());
+            file.scan(self.store(), specs, |index, kind, records| {
+                if kind == RecordKind::Row && written.is_ok() {
+                    written = writer.append(index, records);
+                }
+            })?;
+            written.map_err(unwritten)?;
+        }
+        writer.finish().map_err(unwritten)
+    }
+}

@@ -1,0 +1,136 @@
+//! Reads embedding tables from a safetensors file, without holding them in memory.
+//!
+//! The file is an export, or a PyTorch `state_dict`, which may also have the state that training continues from.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use bytemuck::{Pod, cast_slice_mut};
+use safetensors::tensor::Dtype;
+use windlass_common::embedding::{Columns, RecordKind, Table, TableSpec};
+
+use crate::header::Header;
+use crate::row_file::{TableEntry, TablePart};
+
+/// An open file of tables.
+#[derive(Debug)]
+pub struct TablesReader {
+    file: File,
+    header: Header,
+}
+
+impl TablesReader {
+    /// Opens a file and reads its header.
+    ///
+    /// # Errors
+    /// If it cannot be read, or is not a safetensors file.
+    pub fn open(path: &Path) -> io::Result<Self> {
+        let file = File::open(path)?;
+        let header = Header::read(&file, file.metadata()?.len()).map_err(io::Error::other)?;
+        Ok(Self { file, header })
+    }
+
+    /// Reads a whole table into memory.
+    ///
+    /// # Errors
+    /// As [`part`](Self::part).
+    pub fn load(&self, spec: &TableSpec) -> io::Result<Table> {
+        let TablePart { entry, blocks, .. } = self.part(spec)?;
+        let mut table = Table::whole(spec.clone(), entry.seed, entry.step);
+        let row_blocks = (entry.rows as usize).div_ceil(spec.layout().block_records(RecordKind::Row));
+        for (index, block) in blocks.enumerate() {
+            table.insert(if index < row_blocks { RecordKind::Row } else { RecordKind::Candidate }, &block?);
+        }
+        Ok(table)
+    }
+
+    /// A whole table, for a checkpoint. Without ids, as from `torch.nn.Embedding`, the rows are numbered from 0.
+    ///
+    /// # Errors
+    /// If the file lacks the table, or a tensor has the wrong type or shape.
+    pub fn part<'a>(&'a self, spec: &'a TableSpec) -> io::Result<TablePart<'a>> {
+        let (layout, find) =
+            (spec.layout(), |name, dtype, shape: &[usize]| self.find(spec, name, dtype, shape));
+        let [rows, waiting] = ["weight", "candidates"].map(|name| {
+            self.header
+                .metadata
+                .info(&spec.tensor_name(name))
+                .and_then(|info| info.shape.first().copied())
+                .unwrap_or(0)
+        });
+        let weight = find("weight", Dtype::F32, &[rows, layout.dim])?;
+        if weight.is_none() {
+            return Err(io::Error::other(format!("it lacks the tensor {}", spec.tensor_name("weight"))));
+        }
+        if let Some(max_rows) = spec.max_rows.filter(|&max_rows| rows as u64 > max_rows) {
+            return Err(io::Error::other(format!(
+                "it has {rows} rows for {}, but max_rows is {max_rows}",
+                spec.name
+            )));
+        }
+        let (ids, last_step) = (find("ids", Dtype::I64, &[rows])?, find("last_step", Dtype::I64, &[rows])?);
+        let state = find("optimizer_state", Dtype::F32, &[rows, layout.state])?;
+        let candidates = find("candidates", Dtype::I64, &[waiting, 3])?;
+        let scalar =
+            |name| io::Result::Ok(self.read(find(name, Dtype::I64, &[])?, &(0..1), 1)?.pop().unwrap_or(0));
+        let (seed, step) = (scalar("seed")?, scalar("step")?);
+
+        let row_blocks = blocks(rows, layout.block_records(RecordKind::Row)).map(move |range| {
+            let columns = Columns {
+                ids: if ids.is_some() {
+                    self.read(ids, &range, 1)?
+                } else {
+                    range.clone().map(|id| id as u64).collect()
+                },
+                weight: self.read(weight, &range, layout.dim)?,
+                optimizer_state: self.read(state, &range, layout.state)?,
+                last_step: self.read(last_step, &range, 1)?,
+                candidates: Vec::new(),
+            };
+            Ok(columns.row_records(layout, step))
+        });
+        let candidate_blocks =
+            blocks(waiting, layout.block_records(RecordKind::Candidate)).map(move |range| {
+                Ok(Columns { candidates: self.read(candidates, &range, 1)?, ..Columns::default() }
+                    .candidate_records(layout))
+            });
+        let entry = TableEntry {
+            buckets: 0..spec.bucket_count(),
+            seed,
+            step,
+            rows: rows as u64,
+            candidates: waiting as u64,
+        };
+        Ok(TablePart { spec, entry, blocks: Box::new(row_blocks.chain(candidate_blocks)) })
+    }
+
+    /// The offset of one of a table's tensors, if the file has it.
+    fn find(&self, spec: &TableSpec, tensor: &str, dtype: Dtype, shape: &[usize]) -> io::Result<Option<u64>> {
+        let name = spec.tensor_name(tensor);
+        match self.header.metadata.info(&name) {
+            Some(info) if info.dtype != dtype || info.shape != shape => Err(io::Error::other(format!(
+                "it has {name} as {:?} of shape {:?}, but the model expects {dtype:?} of shape {shape:?}",
+                info.dtype, info.shape
+            ))),
+            info => Ok(info.map(|info| self.header.data_start + info.data_offsets.0 as u64)),
+        }
+    }
+
+    /// Reads some rows of a tensor, each of `width` elements. A missing tensor has none.
+    fn read<T: Pod>(&self, tensor: Option<u64>, rows: &Range<usize>, width: usize) -> io::Result<Vec<T>> {
+        let Some(start) = tensor else { return Ok(Vec::new()) };
+        let mut elements = vec![T::zeroed(); rows.len() * width];
+        self.file.read_exact_at(
+            cast_slice_mut(&mut elements),
+            start + (rows.start * width * size_of::<T>()) as u64,
+        )?;
+        Ok(elements)
+    }
+}
+
+fn blocks(total: usize, each: usize) -> impl Iterator<Item = Range<usize>> {
+    (0..total).step_by(each).map(move |start| start..total.min(start + each))
+}

@@ -1,0 +1,75 @@
+//! Converts between a table's records and the separate tensors that users save and load.
+
+use super::record::{self, COUNT, RecordKind, RecordLayout};
+
+/// Rows and candidates as one flat array per field.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Columns {
+    /// The id of each row.
+    pub ids: Vec<u64>,
+    /// The rows.
+    pub weight: Vec<f32>,
+    /// The optimizer state of each row. If this is empty, the state starts at zero.
+    pub optimizer_state: Vec<f32>,
+    /// The step of each row's last update. If this is empty, all rows count as just updated.
+    pub last_step: Vec<u64>,
+    /// The id, the count and the last step of each id that waits for admission.
+    pub candidates: Vec<[u64; 3]>,
+}
+
+impl Columns {
+    /// Appends these records.
+    pub fn extend(&mut self, layout: RecordLayout, kind: RecordKind, words: &[u32]) {
+        for stored in words.chunks_exact(layout.words(kind)) {
+            match kind {
+                RecordKind::Row => {
+                    self.ids.push(record::id(stored));
+                    self.weight.extend_from_slice(layout.weights(stored));
+                    self.optimizer_state.extend_from_slice(layout.optimizer_state(stored));
+                    self.last_step.extend(layout.has_step.then(|| record::last_step(stored)));
+                }
+                RecordKind::Candidate => {
+                    self.candidates.push([
+                        record::id(stored),
+                        stored[COUNT].into(),
+                        record::last_step(stored),
+                    ]);
+                }
+                RecordKind::Previous => {}
+            }
+        }
+    }
+
+    /// The rows as records of a table that is at this step.
+    ///
+    /// # Panics
+    /// If `weight` does not have a row for each id.
+    pub fn row_records(&self, layout: RecordLayout, step: u64) -> Vec<u32> {
+        let len = layout.words(RecordKind::Row);
+        let mut words = vec![0; self.ids.len() * len];
+        for (index, row) in words.chunks_exact_mut(len).enumerate() {
+            record::set_id(row, self.ids[index]);
+            let (weights, state) = layout.floats_mut(row);
+            weights.copy_from_slice(&self.weight[index * layout.dim..][..layout.dim]);
+            if let Some(saved) = self.optimizer_state.get(index * layout.state..(index + 1) * layout.state) {
+                state.copy_from_slice(saved);
+            }
+            if layout.has_step {
+                record::set_last_step(row, self.last_step.get(index).copied().unwrap_or(step));
+            }
+        }
+        words
+    }
+
+    /// The candidates as records.
+    pub fn candidate_records(&self, layout: RecordLayout) -> Vec<u32> {
+        let len = layout.words(RecordKind::Candidate);
+        let mut words = vec![0; self.candidates.len() * len];
+        for (candidate, &[id, count, last_step]) in words.chunks_exact_mut(len).zip(&self.candidates) {
+            record::set_id(candidate, id);
+            candidate[COUNT] = count.try_into().unwrap_or(u32::MAX);
+            record::set_last_step(candidate, last_step);
+        }
+        words
+    }
+}

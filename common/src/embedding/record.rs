@@ -1,0 +1,87 @@
+//! Lays out what a table stores for one id as 32-bit words, alike in memory, on the wire and in checkpoints.
+//!
+//! ```text
+//! row        id (2 words) | weights | optimizer state | last step (2 words, only with expiry or a row limit)
+//! candidate  id (2 words) | number of steps that contained it | last step (2 words)
+//! previous   id (2 words) | weights
+//! ```
+
+// The archive macros derive types that cannot have docs or Debug.
+#![allow(missing_docs, missing_debug_implementations)]
+
+use bytemuck::{cast_slice, cast_slice_mut};
+
+const ID_WORDS: usize = 2;
+const STEP_WORDS: usize = 2;
+/// The position of a candidate's count. It is 0 once the id has been admitted.
+pub(super) const COUNT: usize = ID_WORDS;
+/// The size of the blocks in which records are copied: 1 MiB.
+const BLOCK_WORDS: usize = 1 << 18;
+
+/// What a record describes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub enum RecordKind {
+    /// An id that has been admitted.
+    Row,
+    /// An id that waits for admission.
+    Candidate,
+    /// A row as it was before the last step.
+    Previous,
+}
+
+/// The lengths of the parts of a table's records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RecordLayout {
+    /// The number of weights.
+    pub dim: usize,
+    /// The number of floats of optimizer state.
+    pub state: usize,
+    /// Whether a row stores the step of its last update.
+    pub has_step: bool,
+}
+
+impl RecordLayout {
+    /// The length of a record.
+    pub fn words(self, kind: RecordKind) -> usize {
+        match kind {
+            RecordKind::Row => ID_WORDS + self.dim + self.state + STEP_WORDS * usize::from(self.has_step),
+            RecordKind::Candidate => ID_WORDS + 1 + STEP_WORDS,
+            RecordKind::Previous => ID_WORDS + self.dim,
+        }
+    }
+
+    /// The number of records that are copied at a time.
+    pub fn block_records(self, kind: RecordKind) -> usize {
+        BLOCK_WORDS / self.words(kind)
+    }
+
+    pub(super) fn weights(self, record: &[u32]) -> &[f32] {
+        cast_slice(&record[ID_WORDS..][..self.dim])
+    }
+
+    pub(super) fn optimizer_state(self, row: &[u32]) -> &[f32] {
+        cast_slice(&row[ID_WORDS + self.dim..][..self.state])
+    }
+
+    /// The weights and the optimizer state of a row.
+    pub(super) fn floats_mut(self, row: &mut [u32]) -> (&mut [f32], &mut [f32]) {
+        cast_slice_mut(&mut row[ID_WORDS..][..self.dim + self.state]).split_at_mut(self.dim)
+    }
+}
+
+pub(super) fn id(record: &[u32]) -> u64 {
+    u64::from(record[0]) | u64::from(record[1]) << 32
+}
+
+pub(super) fn set_id(record: &mut [u32], id: u64) {
+    (record[0], record[1]) = (id as u32, (id >> 32) as u32);
+}
+
+pub(super) fn last_step(record: &[u32]) -> u64 {
+    id(&record[record.len() - STEP_WORDS..])
+}
+
+pub(super) fn set_last_step(record: &mut [u32], step: u64) {
+    let start = record.len() - STEP_WORDS;
+    set_id(&mut record[start..], step);
+}

@@ -1,0 +1,212 @@
+//! Maps the ids of one hash bucket to their records, with snapshots that copy nothing.
+//!
+//! A clone shares its memory with the original. While it exists, changed records go to a second layer, which is
+//! merged back by the first write after the clone is gone. So a checkpoint costs memory only for the rows that are
+//! updated while it is being written.
+
+use std::sync::Arc;
+
+use super::{hash, record};
+
+/// Records are allocated this many at a time. Pages of one size never move and do not fragment the heap.
+const PAGE_RECORDS: usize = 32;
+/// The index is rebuilt when it is this full, in percent, and is then `LOAD_MIN` full.
+const LOAD_MAX: usize = 80;
+const LOAD_MIN: usize = 55;
+
+/// A map from ids to records of one length.
+#[derive(Clone, Debug)]
+pub(super) struct RecordMap {
+    base: Arc<Layer>,
+    changes: Option<Arc<Layer>>,
+    len: usize,
+}
+
+impl RecordMap {
+    pub(super) fn new(record_words: usize) -> Self {
+        Self { base: Arc::new(Layer::new(record_words)), changes: None, len: 0 }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// The memory that is allocated for the records and their index.
+    pub(super) fn bytes(&self) -> usize {
+        self.base.bytes() + self.changes.as_deref().map_or(0, Layer::bytes)
+    }
+
+    /// Whether a snapshot still uses this map's memory.
+    pub(super) fn is_shared(&self) -> bool {
+        Arc::strong_count(&self.base) > 1
+    }
+
+    pub(super) fn get(&self, id: u64) -> Option<&[u32]> {
+        self.changed(id).or_else(|| self.base.get(id))
+    }
+
+    fn changed(&self, id: u64) -> Option<&[u32]> {
+        self.changes.as_ref()?.get(id)
+    }
+
+    /// The record of an id, and whether it is new. A new record has only its id set.
+    pub(super) fn entry(&mut self, id: u64) -> (&mut [u32], bool) {
+        // Once half of the records have changed, a second layer saves little.
+        let changed = self.changes.as_ref().map_or(0, |changes| changes.len);
+        let (entry, is_new) = if self.is_shared() && 2 * changed < self.base.len {
+            let changes = self.changes.get_or_insert_with(|| Arc::new(Layer::new(self.base.record_words)));
+            let (entry, is_first_change) = Arc::make_mut(changes).entry(id);
+            let unchanged = is_first_change.then(|| self.base.get(id)).flatten();
+            unchanged.inspect(|unchanged| entry.copy_from_slice(unchanged));
+            (entry, is_first_change && unchanged.is_none())
+        } else {
+            merge(&mut self.base, self.changes.take()).entry(id)
+        };
+        self.len += usize::from(is_new);
+        (entry, is_new)
+    }
+
+    /// All records, in an order that depends on the map's history.
+    pub(super) fn iter(&self) -> impl Iterator<Item = &[u32]> {
+        let unchanged = self.base.iter().filter(|stored| self.changed(record::id(stored)).is_none());
+        unchanged.chain(self.changes.iter().flat_map(|changes| changes.iter()))
+    }
+
+    /// Removes the records that `keep` rejects, and frees their memory.
+    pub(super) fn retain(&mut self, mut keep: impl FnMut(&[u32]) -> bool) {
+        let mut kept = Layer::new(self.base.record_words);
+        self.iter().filter(|stored| keep(stored)).for_each(|stored| kept.push().copy_from_slice(stored));
+        kept.rebuild_index();
+        *self = Self { len: kept.len, base: Arc::new(kept), changes: None };
+    }
+
+    /// Reads the first word that a search for this id needs, which loads it into the cache.
+    pub(super) fn touch_index(&self, id: u64) -> u32 {
+        self.base.index.get(self.base.home(id).0).copied().unwrap_or(0)
+    }
+
+    /// The record that most likely belongs to this id, without reading it.
+    pub(super) fn guess(&self, id: u64) -> &[u32] {
+        self.base.probe(id, |_| true).map_or(&[], |position| self.base.record(position))
+    }
+}
+
+fn merge(base: &mut Arc<Layer>, changes: Option<Arc<Layer>>) -> &mut Layer {
+    let base = Arc::make_mut(base);
+    for changed in changes.iter().flat_map(|changes| changes.iter()) {
+        base.entry(record::id(changed)).0.copy_from_slice(changed);
+    }
+    base
+}
+
+/// Records in order of insertion, and an index with linear probing.
+///
+/// A general hash table takes up to 11 bytes per record even for bare positions, and this one takes 5 to 7.
+#[derive(Clone, Debug)]
+struct Layer {
+    record_words: usize,
+    len: usize,
+    pages: Vec<Vec<u32>>,
+    /// A slot is 0 if it is empty. Otherwise its low bits are a record's position plus one, and the others are a tag
+    /// from the id's hash, which avoids most reads of the wrong record.
+    index: Vec<u32>,
+    position_mask: u32,
+}
+
+impl Layer {
+    fn new(record_words: usize) -> Self {
+        Self { record_words, len: 0, pages: Vec::new(), index: vec![0], position_mask: 0 }
+    }
+
+    fn bytes(&self) -> usize {
+        let Some((last, full)) = self.pages.split_last() else { return 0 };
+        let words = full.len() * PAGE_RECORDS * self.record_words + last.capacity() + self.index.len();
+        size_of::<Self>() + self.pages.capacity() * size_of::<Vec<u32>>() + 4 * words
+    }
+
+    fn record(&self, position: usize) -> &[u32] {
+        &self.pages[position / PAGE_RECORDS][position % PAGE_RECORDS * self.record_words..]
+            [..self.record_words]
+    }
+
+    fn record_mut(&mut self, position: usize) -> &mut [u32] {
+        let page = &mut self.pages[position / PAGE_RECORDS];
+        &mut page[position % PAGE_RECORDS * self.record_words..][..self.record_words]
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &[u32]> {
+        self.pages.iter().flat_map(|page| page.chunks_exact(self.record_words))
+    }
+
+    /// The slot at which the search for an id starts, and the id's tag.
+    fn home(&self, id: u64) -> (usize, u32) {
+        let hash = hash::mix(id);
+        let slot = (u64::from(hash as u32) * self.index.len() as u64) >> 32;
+        (slot as usize, ((hash >> 32) as u32).swap_bytes() & !self.position_mask)
+    }
+
+    /// The first position that has the id's tag and satisfies `is_match`, or else the empty slot where the search ends.
+    fn probe(&self, id: u64, is_match: impl Fn(usize) -> bool) -> Result<usize, usize> {
+        let (mut slot, tag) = self.home(id);
+        while self.index[slot] != 0 {
+            let position = (self.index[slot] & self.position_mask) as usize - 1;
+            if self.index[slot] & !self.position_mask == tag && is_match(position) {
+                return Ok(position);
+            }
+            slot = if slot + 1 == self.index.len() { 0 } else { slot + 1 };
+        }
+        Err(slot)
+    }
+
+    fn find(&self, id: u64) -> Option<usize> {
+        self.probe(id, |position| record::id(self.record(position)) == id).ok()
+    }
+
+    fn get(&self, id: u64) -> Option<&[u32]> {
+        self.find(id).map(|position| self.record(position))
+    }
+
+    fn entry(&mut self, id: u64) -> (&mut [u32], bool) {
+        if let Some(position) = self.find(id) {
+            return (self.record_mut(position), false);
+        }
+        let position = self.len;
+        record::set_id(self.push(), id);
+        if 100 * self.len > LOAD_MAX * self.index.len() {
+            self.rebuild_index();
+        } else {
+            self.add_to_index(id, position);
+        }
+        (self.record_mut(position), true)
+    }
+
+    /// Appends a record of zeros, which the index does not have yet.
+    fn push(&mut self) -> &mut [u32] {
+        if self.len.is_multiple_of(PAGE_RECORDS) {
+            // The first page grows by doubling, because most buckets of a small table have only a few records.
+            self.pages.push(Vec::with_capacity(self.record_words * self.len.clamp(1, PAGE_RECORDS)));
+        }
+        let page = &mut self.pages[self.len / PAGE_RECORDS];
+        if page.len() == page.capacity() {
+            page.reserve_exact(page.len().min(PAGE_RECORDS * self.record_words - page.len()));
+        }
+        page.resize(page.len() + self.record_words, 0);
+        self.len += 1;
+        self.record_mut(self.len - 1)
+    }
+
+    fn add_to_index(&mut self, id: u64, position: usize) {
+        if let Err(slot) = self.probe(id, |_| false) {
+            self.index[slot] = self.home(id).1 | (position as u32 + 1);
+        }
+    }
+
+    fn rebuild_index(&mut self) {
+        // Reading the ids first lets their cache misses overlap.
+        let ids = Vec::from_iter(self.iter().map(record::id));
+        self.index = vec![0; 100 * self.len / LOAD_MIN + 4];
+        let mask = self.index.len().next_power_of_two() - 1;
+        self.position_mask = mask.try_into().expect("a bucket has fewer than 2^31 records");
+        ids.into_iter().enumerate().for_each(|(position, id)| self.add_to_index(id, position));
+    }
+}

@@ -1,0 +1,133 @@
+//! Describes an embedding table, and assigns its ids to shards.
+
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+
+use super::hash;
+use super::optimizer::RowOptimizer;
+use super::record::RecordLayout;
+use crate::ids::ShardId;
+use crate::layout::NAME_BYTES_MAX;
+use crate::placement::SHARDS_MAX;
+
+/// Most embedding tables of one model. Each costs about 200 kB even when it is empty.
+pub const TABLES_MAX: usize = 256;
+/// Most elements of a row. With its optimizer state, a row then still fits into one block.
+pub const DIM_MAX: u32 = 1 << 16;
+/// Most hash buckets of a table: one for each shard of the largest run.
+pub const BUCKETS_MAX: u32 = SHARDS_MAX;
+/// A row limit is enforced per bucket. With this many rows in each, the buckets fill evenly to within about 10%.
+const LIMITED_BUCKET_ROWS: u64 = 1024;
+
+/// The settings of an embedding table.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TableSpec {
+    /// Unique within the model.
+    pub name: String,
+    /// The number of elements in a row.
+    pub dim: u32,
+    /// Initial rows are uniform between `-init_range` and `init_range`.
+    pub init_range: f64,
+    /// An id gets a row in this many-th step that contains it.
+    pub admit_after: u32,
+    /// An id is forgotten after this many consecutive steps without it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expire_after: Option<u64>,
+    /// The most rows, and also the most ids that wait for admission.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_rows: Option<u64>,
+    /// The number of hash buckets, if not the default for `max_rows`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub buckets: Option<u32>,
+    /// How a gradient updates a row.
+    pub optimizer: RowOptimizer,
+}
+
+impl TableSpec {
+    /// A table that admits every id and forgets none.
+    pub fn new(name: impl Into<String>, dim: u32, init_range: f64, optimizer: RowOptimizer) -> Self {
+        let (expire_after, max_rows, buckets) = (None, None, None);
+        Self {
+            name: name.into(),
+            dim,
+            init_range,
+            admit_after: 1,
+            expire_after,
+            max_rows,
+            buckets,
+            optimizer,
+        }
+    }
+
+    /// Checks every setting against its limits.
+    ///
+    /// # Errors
+    /// Describes the first setting that is out of range.
+    pub fn check(&self) -> Result<(), String> {
+        let largest = i64::MAX as u64;
+        let counts = [
+            ("dim", self.dim.into(), DIM_MAX.into()),
+            ("admit_after", self.admit_after.into(), u32::MAX.into()),
+            ("expire_after", self.expire_after.unwrap_or(1), largest),
+            ("max_rows", self.max_rows.unwrap_or(1), largest),
+            ("buckets", self.bucket_count().into(), self.max_rows.unwrap_or(largest).min(BUCKETS_MAX.into())),
+        ];
+        if let Some((name, found, most)) = counts.iter().find(|(_, found, most)| !(1..=*most).contains(found))
+        {
+            return Err(format!("{name} is {found}, but it must be from 1 to {most}"));
+        }
+        if self.name.len() > NAME_BYTES_MAX {
+            return Err(format!("the name is longer than {NAME_BYTES_MAX} bytes"));
+        }
+        if !(0.0..=1e6).contains(&self.init_range) {
+            return Err(format!("init_range is {}, but it must be from 0 to 1000000", self.init_range));
+        }
+        self.optimizer.check()
+    }
+
+    /// How a row is stored.
+    pub fn layout(&self) -> RecordLayout {
+        let dim = self.dim as usize;
+        let has_step = self.expire_after.is_some() || self.max_rows.is_some();
+        RecordLayout { dim, state: self.optimizer.state_len(dim), has_step }
+    }
+
+    /// The name of one of the table's tensors in a file, which is also its key in a PyTorch `state_dict`.
+    pub fn tensor_name(&self, tensor: &str) -> String {
+        if self.name.is_empty() { tensor.to_owned() } else { format!("{}.{tensor}", self.name) }
+    }
+
+    /// The seed of the initial rows in a run with this seed, unless the run starts from a saved table.
+    pub fn default_seed(&self, run_seed: u64) -> u64 {
+        xxhash_rust::xxh3::xxh3_64_with_seed(self.name.as_bytes(), run_seed)
+    }
+
+    /// Writes the value that an id has while it has no row.
+    pub fn fill_initial(&self, seed: u64, id: u64, row: &mut [f32]) {
+        hash::fill_initial(seed, id, self.init_range as f32, row);
+    }
+
+    /// The number of hash buckets.
+    pub fn bucket_count(&self) -> u32 {
+        let for_limit = |rows: u64| (rows / LIMITED_BUCKET_ROWS).clamp(1, BUCKETS_MAX.into()) as u32;
+        self.buckets.or(self.max_rows.map(for_limit)).unwrap_or(BUCKETS_MAX)
+    }
+
+    /// The bucket of an id.
+    pub fn bucket_of(&self, id: u64) -> u32 {
+        hash::bucket(id, self.bucket_count())
+    }
+
+    /// The shard that owns an id.
+    pub fn shard_of(&self, id: u64, shards: u32) -> ShardId {
+        ShardId(self.bucket_of(id) * shards / self.bucket_count())
+    }
+
+    /// The buckets that a shard owns.
+    pub fn buckets_of(&self, shard: ShardId, shards: u32) -> Range<u32> {
+        let first = |shard: u32| (shard * self.bucket_count()).div_ceil(shards);
+        first(shard.0)..first(shard.0 + 1)
+    }
+}

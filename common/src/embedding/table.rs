@@ -1,0 +1,219 @@
+//! Looks up and updates the rows in a range of one table's hash buckets.
+
+mod copy;
+mod eviction;
+
+use std::collections::BTreeMap;
+use std::hint::black_box;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::record::{self, COUNT, RecordKind, RecordLayout};
+use super::record_map::RecordMap;
+use super::spec::TableSpec;
+use eviction::{Liveness, Sweep};
+
+/// The rows of this many ids are loaded into the cache together.
+const PREFETCH_IDS: usize = 64;
+const CACHE_LINE_WORDS: usize = 16;
+
+/// An embedding table, or one shard's part of it. A clone shares the rows, and does not see later updates.
+#[derive(Clone, Debug)]
+pub struct Table {
+    spec: Arc<TableSpec>,
+    layout: RecordLayout,
+    seed: u64,
+    /// The number of updates so far.
+    step: u64,
+    buckets: Range<u32>,
+    rows: Vec<RecordMap>,
+    candidates: Vec<RecordMap>,
+    previous: Option<Previous>,
+    sweep: Sweep,
+}
+
+/// What is needed to look up rows as they were at an earlier step.
+#[derive(Clone, Debug, Default)]
+struct Previous {
+    step: u64,
+    /// The rows that have been changed or evicted since. If an id occurs twice, its first record counts.
+    records: Vec<u32>,
+}
+
+impl Table {
+    /// An empty table with these buckets, which has had `step` updates.
+    pub fn new(spec: TableSpec, buckets: Range<u32>, seed: u64, step: u64) -> Self {
+        let layout = spec.layout();
+        let maps = |kind| vec![RecordMap::new(layout.words(kind)); buckets.len()];
+        let (rows, candidates) = (maps(RecordKind::Row), maps(RecordKind::Candidate));
+        Self {
+            spec: Arc::new(spec),
+            layout,
+            seed,
+            step,
+            buckets,
+            rows,
+            candidates,
+            previous: None,
+            sweep: Sweep::default(),
+        }
+    }
+
+    /// An empty table with all of its buckets.
+    pub fn whole(spec: TableSpec, seed: u64, step: u64) -> Self {
+        let buckets = 0..spec.bucket_count();
+        Self::new(spec, buckets, seed, step)
+    }
+
+    /// The table's settings.
+    pub fn spec(&self) -> &TableSpec {
+        &self.spec
+    }
+
+    /// The seed of the initial rows.
+    pub fn seed(&self) -> u64 {
+        self.seed
+    }
+
+    /// The number of updates so far.
+    pub fn step(&self) -> u64 {
+        self.step
+    }
+
+    /// The buckets in this part.
+    pub fn buckets(&self) -> Range<u32> {
+        self.buckets.clone()
+    }
+
+    /// Whether an id belongs to this part.
+    pub fn owns(&self, id: u64) -> bool {
+        self.buckets.contains(&self.spec.bucket_of(id))
+    }
+
+    /// The number of rows in memory, including expired ones that have not been freed yet.
+    pub fn stored_rows(&self) -> u64 {
+        self.rows.iter().map(|rows| rows.len() as u64).sum()
+    }
+
+    /// The memory that is allocated for rows, optimizer state, candidates and indexes.
+    pub fn bytes(&self) -> u64 {
+        self.rows.iter().chain(&self.candidates).map(|map| (size_of_val(map) + map.bytes()) as u64).sum()
+    }
+
+    /// The rows of these ids, end to end.
+    ///
+    /// # Panics
+    /// If an id does not belong to this part.
+    pub fn lookup(&self, ids: &[u64]) -> Vec<f32> {
+        self.lookup_at(ids, self.step)
+    }
+
+    /// As [`lookup`](Self::lookup), without the update since [`retain_previous`](Self::retain_previous).
+    pub fn lookup_previous(&self, ids: &[u64]) -> Vec<f32> {
+        let Some(Previous { step, records }) = &self.previous else { return self.lookup(ids) };
+        let mut changed = BTreeMap::new();
+        for old in records.chunks_exact(self.layout.words(RecordKind::Previous)) {
+            changed.entry(record::id(old)).or_insert(self.layout.weights(old));
+        }
+        let mut rows = self.lookup_at(ids, *step);
+        for (id, row) in ids.iter().zip(rows.chunks_exact_mut(self.layout.dim)) {
+            changed.get(id).inspect(|old| row.copy_from_slice(old));
+        }
+        rows
+    }
+
+    fn lookup_at(&self, ids: &[u64], step: u64) -> Vec<f32> {
+        let (liveness, dim) = (self.liveness(RecordKind::Row, step), self.layout.dim);
+        let mut rows = vec![0.0; ids.len() * dim];
+        for (ids, rows) in ids.chunks(PREFETCH_IDS).zip(rows.chunks_mut(PREFETCH_IDS * dim)) {
+            self.prefetch(ids);
+            for (&id, row) in ids.iter().zip(rows.chunks_exact_mut(dim)) {
+                match self.rows[self.place(id)].get(id).filter(|stored| liveness.holds(stored)) {
+                    Some(stored) => row.copy_from_slice(self.layout.weights(stored)),
+                    None => self.spec.fill_initial(self.seed, id, row),
+                }
+            }
+        }
+        rows
+    }
+
+    /// Keeps the current rows readable through [`lookup_previous`](Self::lookup_previous), for one update.
+    pub fn retain_previous(&mut self) {
+        let previous = self.previous.get_or_insert_default();
+        previous.step = self.step;
+        previous.records.clear();
+    }
+
+    /// Takes one optimizer step. `ids` must be distinct, and `gradients` has a row for each.
+    ///
+    /// # Panics
+    /// If an id does not belong to this part.
+    pub fn update(&mut self, ids: &[u64], gradients: &[f32], rate: f32) {
+        self.sweep(ids.len());
+        let dim = self.layout.dim;
+        let mut scratch = vec![0.0; dim];
+        for (ids, gradients) in ids.chunks(PREFETCH_IDS).zip(gradients.chunks(PREFETCH_IDS * dim)) {
+            self.prefetch(ids);
+            for (&id, gradient) in ids.iter().zip(gradients.chunks_exact(dim)) {
+                if self.admit(id) {
+                    self.update_row(id, gradient, rate, &mut scratch);
+                }
+            }
+        }
+        self.step += 1;
+        self.evict(ids);
+    }
+
+    /// Counts a step that contains this id. Returns whether the id has a row or now gets one.
+    fn admit(&mut self, id: u64) -> bool {
+        let place = self.place(id);
+        let [of_row, of_candidate] =
+            [RecordKind::Row, RecordKind::Candidate].map(|kind| self.liveness(kind, self.step));
+        if self.spec.admit_after == 1 || self.rows[place].get(id).is_some_and(|row| of_row.holds(row)) {
+            return true;
+        }
+        let (candidate, _) = self.candidates[place].entry(id);
+        let count = if of_candidate.holds(candidate) { candidate[COUNT].saturating_add(1) } else { 1 };
+        let is_admitted = count >= self.spec.admit_after;
+        candidate[COUNT] = if is_admitted { 0 } else { count };
+        record::set_last_step(candidate, self.step + 1);
+        is_admitted
+    }
+
+    fn update_row(&mut self, id: u64, gradient: &[f32], rate: f32, scratch: &mut [f32]) {
+        let (place, liveness) = (self.place(id), self.liveness(RecordKind::Row, self.step));
+        let (row, is_new) = self.rows[place].entry(id);
+        if is_new || !liveness.holds(row) {
+            let (weights, state) = self.layout.floats_mut(row);
+            self.spec.fill_initial(self.seed, id, weights);
+            state.fill(0.0);
+        }
+        if let Some(previous) = &mut self.previous {
+            previous.records.extend_from_slice(&row[..self.layout.words(RecordKind::Previous)]);
+        }
+        let (weights, state) = self.layout.floats_mut(row);
+        scratch.copy_from_slice(weights);
+        self.spec.optimizer.step(scratch, weights, state, gradient, rate);
+        if self.layout.has_step {
+            record::set_last_step(row, self.step + 1);
+        }
+    }
+
+    /// The position of an id's bucket among those of this part.
+    fn place(&self, id: u64) -> usize {
+        (self.spec.bucket_of(id) - self.buckets.start) as usize
+    }
+
+    fn liveness(&self, kind: RecordKind, step: u64) -> Liveness {
+        Liveness::new(&self.spec, kind, step)
+    }
+
+    /// Loads rows into the cache. No branch depends on the memory that each loop reads, so its cache misses overlap.
+    fn prefetch(&self, ids: &[u64]) {
+        black_box(ids.iter().fold(0, |bits, &id| bits ^ self.rows[self.place(id)].touch_index(id)));
+        let mut rows: [&[u32]; PREFETCH_IDS] = [&[]; PREFETCH_IDS];
+        rows.iter_mut().zip(ids).for_each(|(row, &id)| *row = self.rows[self.place(id)].guess(id));
+        let lines = rows.iter().flat_map(|row| row.iter().step_by(CACHE_LINE_WORDS).chain(row.last()));
+        black_box(lines.fold(0, |bits, word| bits ^ word));
+    }
+}

@@ -1,0 +1,142 @@
+//! Copies a table in blocks of records, for checkpoints, standbys and exports.
+
+use std::ops::Range;
+
+use bytemuck::cast_slice;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{Previous, Table};
+use crate::embedding::record::{self, RecordKind};
+use crate::embedding::record_map::RecordMap;
+use crate::embedding::spec::TableSpec;
+use crate::wire::TableBlock;
+
+/// The buckets that one digest covers.
+const DIGEST_BUCKETS: usize = 8;
+
+impl Table {
+    /// The table as it is now, without what it retains of the previous step. This copies no rows.
+    #[must_use]
+    pub fn snapshot(&self) -> Self {
+        self.part(self.buckets())
+    }
+
+    /// A snapshot of some of the buckets.
+    ///
+    /// # Panics
+    /// If this part does not have them.
+    #[must_use]
+    pub fn part(&self, buckets: Range<u32>) -> Self {
+        let own = |maps: &[RecordMap]| {
+            maps[(buckets.start - self.buckets.start) as usize..][..buckets.len()].to_vec()
+        };
+        let (rows, candidates) = (own(&self.rows), own(&self.candidates));
+        Self {
+            spec: self.spec.clone(),
+            buckets,
+            rows,
+            candidates,
+            previous: None,
+            sweep: Default::default(),
+            ..*self
+        }
+    }
+
+    fn maps(&self, kind: RecordKind) -> &[RecordMap] {
+        match kind {
+            RecordKind::Row => &self.rows,
+            RecordKind::Candidate => &self.candidates,
+            RecordKind::Previous => &[],
+        }
+    }
+
+    /// The number of live rows or candidates. With expiry, this reads all of them.
+    pub fn count(&self, kind: RecordKind) -> u64 {
+        if kind == RecordKind::Row && self.spec.expire_after.is_none() {
+            return self.stored_rows();
+        }
+        let liveness = self.liveness(kind, self.step);
+        self.maps(kind).iter().flat_map(RecordMap::iter).filter(|stored| liveness.holds(stored)).count()
+            as u64
+    }
+
+    /// The live rows or candidates in blocks, ordered by bucket and then by id.
+    pub fn records(&self, kind: RecordKind) -> impl Iterator<Item = Vec<u32>> + Send {
+        self.records_at(kind, self.step)
+    }
+
+    fn records_at(&self, kind: RecordKind, step: u64) -> impl Iterator<Item = Vec<u32>> + Send {
+        let liveness = self.liveness(kind, step);
+        let mut sorted = self.maps(kind).iter().flat_map(move |map| {
+            let live = map.iter().filter(|stored| liveness.holds(stored));
+            let mut live = Vec::from_iter(live.map(|stored| (record::id(stored), stored)));
+            live.sort_unstable_by_key(|&(id, _)| id);
+            live
+        });
+        std::iter::from_fn(move || {
+            let block = sorted.by_ref().take(self.layout.block_records(kind)).map(|(_, stored)| stored);
+            Some(Vec::from_iter(block).concat()).filter(|words| !words.is_empty())
+        })
+    }
+
+    /// Everything that [`TableCopies`](crate::embedding::TableCopies) needs to rebuild this part.
+    pub fn blocks(&self) -> Box<dyn Iterator<Item = TableBlock> + Send + '_> {
+        let previous_step = self.previous.as_ref().map(|previous| previous.step);
+        let block = |kind| move |words| TableBlock::Records { kind, words };
+        // A row that has just expired is still part of the previous step.
+        let rows = self.records_at(RecordKind::Row, previous_step.unwrap_or(self.step));
+        let previous_words =
+            self.layout.block_records(RecordKind::Previous) * self.layout.words(RecordKind::Previous);
+        let previous = self.previous.iter().flat_map(move |previous| previous.records.chunks(previous_words));
+        Box::new(
+            std::iter::once(TableBlock::Begin { seed: self.seed, step: self.step, previous_step })
+                .chain(rows.map(block(RecordKind::Row)))
+                .chain(self.records(RecordKind::Candidate).map(block(RecordKind::Candidate)))
+                .chain(previous.map(<[u32]>::to_vec).map(block(RecordKind::Previous))),
+        )
+    }
+
+    /// The empty table that the first of the [`blocks`](Self::blocks) describes.
+    pub(in crate::embedding) fn begin_copy(
+        spec: TableSpec,
+        buckets: Range<u32>,
+        seed: u64,
+        step: u64,
+        previous_step: Option<u64>,
+    ) -> Self {
+        let previous = previous_step.map(|step| Previous { step, records: Vec::new() });
+        Self { previous, ..Self::new(spec, buckets, seed, step) }
+    }
+
+    /// Stores those of the records that belong to this part. Each replaces any earlier record of its id.
+    pub fn insert(&mut self, kind: RecordKind, words: &[u32]) {
+        for stored in words.chunks_exact(self.layout.words(kind)) {
+            let id = record::id(stored);
+            if !self.owns(id) {
+                continue;
+            }
+            let place = self.place(id);
+            match kind {
+                RecordKind::Row => self.rows[place].entry(id).0.copy_from_slice(stored),
+                RecordKind::Candidate => self.candidates[place].entry(id).0.copy_from_slice(stored),
+                RecordKind::Previous => {
+                    self.previous.iter_mut().for_each(|previous| previous.records.extend(stored))
+                }
+            }
+        }
+    }
+
+    /// A hash of the live records in a few buckets. Successive turns cover the whole table.
+    pub fn digest(&self, turn: u64) -> u64 {
+        let groups = self.rows.len().div_ceil(DIGEST_BUCKETS).max(1);
+        let of_kind = |kind| {
+            let liveness = self.liveness(kind, self.step);
+            let maps = self.maps(kind).chunks(DIGEST_BUCKETS).nth(turn as usize % groups).unwrap_or_default();
+            maps.iter().flat_map(RecordMap::iter).filter(move |stored| liveness.holds(stored))
+        };
+        let hashes = of_kind(RecordKind::Row)
+            .chain(of_kind(RecordKind::Candidate))
+            .map(|stored| xxh3_64(cast_slice(stored)));
+        hashes.fold(self.seed ^ self.step, u64::wrapping_add)
+    }
+}

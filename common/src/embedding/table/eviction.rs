@@ -1,0 +1,115 @@
+//! Removes the records that have expired, and those beyond the row limit.
+//!
+//! Every access checks for expiry, so the sweep only frees memory, and its timing never affects a result.
+
+use super::Table;
+use crate::blob::even_part;
+use crate::embedding::record::{self, COUNT, RecordKind};
+use crate::embedding::record_map::RecordMap;
+use crate::embedding::spec::TableSpec;
+
+/// The records that the sweep visits for each updated id, and for each update. Expired records then make up less than
+/// a fifth of a table whose ids are all new.
+const SWEPT_PER_ID: usize = 4;
+const SWEPT_PER_UPDATE: usize = 64;
+/// A full bucket evicts this fraction of its limit beyond what is necessary, so that it is scanned rarely.
+const HEADROOM_DIVISOR: usize = 16;
+
+/// Decides whether a stored record still counts.
+#[derive(Clone, Copy)]
+pub(super) struct Liveness {
+    is_candidate: bool,
+    /// Records whose last step is this one or earlier have expired.
+    expired_through: Option<u64>,
+}
+
+impl Liveness {
+    pub(super) fn new(spec: &TableSpec, kind: RecordKind, step: u64) -> Self {
+        let expired_through = spec.expire_after.and_then(|steps| step.checked_sub(steps));
+        Self { is_candidate: kind == RecordKind::Candidate, expired_through }
+    }
+
+    pub(super) fn holds(self, stored: &[u32]) -> bool {
+        let is_admitted = self.is_candidate && stored[COUNT] == 0;
+        !is_admitted && self.expired_through.is_none_or(|step| record::last_step(stored) > step)
+    }
+
+    fn always_holds(self) -> bool {
+        !self.is_candidate && self.expired_through.is_none()
+    }
+}
+
+/// The position of the sweep.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Sweep {
+    next: usize,
+    /// The records that it may still visit.
+    budget: usize,
+}
+
+impl Table {
+    /// Frees the dead records of the next few buckets, before an update of this many ids.
+    pub(super) fn sweep(&mut self, ids: usize) {
+        if self.spec.expire_after.is_none() && self.spec.admit_after == 1 {
+            return;
+        }
+        let liveness = [RecordKind::Row, RecordKind::Candidate].map(|kind| self.liveness(kind, self.step));
+        let (Sweep { next, budget }, buckets) = (&mut self.sweep, self.rows.len());
+        *budget += SWEPT_PER_UPDATE + SWEPT_PER_ID * ids;
+        for _ in 0..buckets {
+            let maps = [&mut self.rows[*next], &mut self.candidates[*next]];
+            let Some(rest) = budget.checked_sub(1 + maps[0].len() + maps[1].len()) else { return };
+            for (map, liveness) in maps.into_iter().zip(liveness) {
+                // Rebuilding a map that a snapshot shares would take memory instead of freeing it.
+                if !(liveness.always_holds()
+                    || map.is_shared()
+                    || map.iter().all(|stored| liveness.holds(stored)))
+                {
+                    map.retain(|stored| liveness.holds(stored));
+                }
+            }
+            (*next, *budget) = ((*next + 1) % buckets, rest);
+        }
+        *budget = 0;
+    }
+
+    /// Enforces the row limit on the buckets of these ids, after their update.
+    pub(super) fn evict(&mut self, ids: &[u64]) {
+        let Some(max_rows) = self.spec.max_rows else { return };
+        let [of_row, of_candidate] =
+            [RecordKind::Row, RecordKind::Candidate].map(|kind| self.liveness(kind, self.step));
+        let before = self.liveness(RecordKind::Row, self.step - 1);
+        for &id in ids {
+            let (place, limit) = (
+                self.place(id),
+                even_part(max_rows, self.spec.bucket_count(), self.spec.bucket_of(id)).len(),
+            );
+            shrink(&mut self.candidates[place], limit, of_candidate, |_| {});
+            shrink(&mut self.rows[place], limit, of_row, |row| {
+                if let Some(previous) = self.previous.as_mut().filter(|_| before.holds(row)) {
+                    previous.records.extend_from_slice(&row[..self.layout.words(RecordKind::Previous)]);
+                }
+            });
+        }
+    }
+}
+
+/// If more than `limit` records are live, removes the least recently updated ones. Among equals, the lowest id goes first.
+fn shrink(map: &mut RecordMap, limit: usize, liveness: Liveness, mut on_removal: impl FnMut(&[u32])) {
+    if map.len() <= limit {
+        return;
+    }
+    let recency = |stored: &[u32]| (record::last_step(stored), record::id(stored));
+    let mut live = Vec::from_iter(map.iter().filter(|stored| liveness.holds(stored)).map(recency));
+    let oldest_kept = match live.len().saturating_sub(limit) {
+        0 => (0, 0),
+        excess => *live.select_nth_unstable(excess + limit / HEADROOM_DIVISOR).1,
+    };
+    map.retain(|stored| {
+        let is_kept = liveness.holds(stored) && recency(stored) >= oldest_kept;
+        if !is_kept {
+            on_removal(stored);
+        }
+        is_kept
+    });
+}

@@ -1,0 +1,124 @@
+//! Collects the final embedding tables of all shards in one file, without holding those of other servers in memory.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use bytemuck::{cast_slice, cast_slice_mut};
+use windlass_checkpoint::{ExportedTable, TablesWriter};
+use windlass_common::embedding::{RecordKind, Table, TableSpec, Tables};
+use windlass_common::ids::{ShardId, TableId};
+use windlass_common::wire::TableBlock;
+
+/// The parts that have arrived. The file can only be laid out when all have, because it needs the numbers of rows.
+pub(crate) struct FinalTables {
+    path: PathBuf,
+    specs: Vec<TableSpec>,
+    parts: BTreeMap<(TableId, ShardId), Part>,
+    /// A nameless file for the blocks of other servers, and its length.
+    spool: Option<(File, u64)>,
+}
+
+enum Part {
+    Local(Table),
+    Received { seed: u64, rows: u64, blocks: Vec<Block> },
+}
+
+enum Block {
+    Spooled {
+        offset: u64,
+        words: usize,
+    },
+    /// A full disk loses nothing.
+    Unwritten(Vec<u32>),
+}
+
+impl FinalTables {
+    pub(crate) fn new(path: PathBuf, specs: Vec<TableSpec>) -> Self {
+        Self { path, specs, parts: BTreeMap::new(), spool: None }
+    }
+
+    /// Takes the tables of a shard of this server.
+    pub(crate) fn add_local(&mut self, shard: ShardId, tables: &Tables) {
+        self.parts.extend(tables.iter().map(|(id, table)| ((id, shard), Part::Local(table.clone()))));
+    }
+
+    /// Takes a block that another server has sent.
+    pub(crate) fn add(&mut self, shard: ShardId, table: TableId, block: TableBlock) -> Result<(), String> {
+        let row_words = block.check(&self.specs, table)?.layout().words(RecordKind::Row);
+        match block {
+            TableBlock::Begin { seed, .. } => {
+                self.parts.insert((table, shard), Part::Received { seed, rows: 0, blocks: Vec::new() });
+            }
+            TableBlock::Records { kind: RecordKind::Row, words } => {
+                let spooled = self.spool(&words);
+                let Some(Part::Received { rows, blocks, .. }) = self.parts.get_mut(&(table, shard)) else {
+                    return Err(format!("the first block of {table} is missing"));
+                };
+                *rows += (words.len() / row_words) as u64;
+                blocks.push(spooled.unwrap_or(Block::Unwritten(words)));
+            }
+            TableBlock::Records { .. } => {}
+        }
+        Ok(())
+    }
+
+    fn spool(&mut self, words: &[u32]) -> io::Result<Block> {
+        let (file, end) = match &mut self.spool {
+            Some(spool) => spool,
+            None => {
+                self.spool.insert((tempfile::tempfile_in(self.path.parent().unwrap_or(Path::new(".")))?, 0))
+            }
+        };
+        let offset = *end;
+        file.write_all_at(cast_slice(words), offset)?;
+        *end += size_of_val(words) as u64;
+        Ok(Block::Spooled { offset, words: words.len() })
+    }
+
+    /// Writes the file, if the model has tables. This can be repeated after an error.
+    pub(crate) fn finish(&self) -> anyhow::Result<()> {
+        if self.specs.is_empty() {
+            return Ok(());
+        }
+        self.write().with_context(|| format!("could not write {}", self.path.display()))
+    }
+
+    fn write(&self) -> io::Result<()> {
+        let mut tables =
+            Vec::from_iter(self.specs.iter().map(|spec| ExportedTable { spec, seed: 0, rows: 0 }));
+        for ((id, _), part) in &self.parts {
+            let whole = &mut tables[id.index()];
+            (whole.seed, whole.rows) = match part {
+                Part::Local(table) => (table.seed(), whole.rows + table.count(RecordKind::Row)),
+                Part::Received { seed, rows, .. } => (*seed, whole.rows + rows),
+            };
+        }
+        let mut writer = TablesWriter::create(&self.path, &tables)?;
+        for ((id, _), part) in &self.parts {
+            let mut append = |records: Vec<u32>| writer.append(id.index(), &records);
+            match part {
+                Part::Local(table) => table.records(RecordKind::Row).try_for_each(append)?,
+                Part::Received { blocks, .. } => {
+                    blocks.iter().try_for_each(|block| append(self.read(block)?))?
+                }
+            }
+        }
+        writer.finish()
+    }
+
+    fn read(&self, block: &Block) -> io::Result<Vec<u32>> {
+        match *block {
+            Block::Unwritten(ref records) => Ok(records.clone()),
+            Block::Spooled { offset, words } => {
+                let ((file, _), mut records) =
+                    (self.spool.as_ref().expect("a block was spooled"), vec![0; words]);
+                file.read_exact_at(cast_slice_mut(&mut records), offset)?;
+                Ok(records)
+            }
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Looks up, updates and downloads the rows of embedding tables.
+
+use std::time::Instant;
+
+use bytemuck::cast_slice_mut;
+use futures_util::future::try_join_all;
+use windlass_common::embedding::{Lookup, Table, TableCopies, route_gradients};
+use windlass_common::ids::{ShardId, Step, TableId};
+use windlass_common::plan::Plan;
+use windlass_common::wire::{Body, RowGradients, RowRequest};
+use windlass_worker_core::collective::{Collective, Gathered};
+
+use super::Client;
+use super::control_stream::brief;
+use super::error::ClientError;
+use super::route::{CallStream, Route};
+use super::timing::HeldTime;
+
+/// Most requests of a lookup that one shard has yet to answer. This bounds the replies that wait on its server.
+const PIPELINED_MAX: usize = 32;
+
+impl Client {
+    /// Returns the rows of each list of ids, end to end, in one round trip. Ids may be in any order, and may repeat.
+    /// In sync, the rows belong to the same step as the parameters of the last pull.
+    ///
+    /// # Errors
+    /// If a table is unknown, or the run has ended or rolled back.
+    pub async fn lookup(&mut self, wanted: &[(TableId, &[u64])]) -> Result<Vec<Vec<f32>>, ClientError> {
+        let lookup = Lookup::new(&self.plan().model.tables, self.route.shards(), wanted)
+            .map_err(ClientError::invalid)?;
+        let (begun, mut rejoins) = (Instant::now(), 0);
+        let replies = loop {
+            // Only streams that end cleanly are used again.
+            let (route, step, mut streams) =
+                (&*self.route, self.core.step(), std::mem::take(&mut self.lookup_streams));
+            streams.resize_with(route.shards() as usize, || None);
+            let of_shards = (0..).map(ShardId).zip(&mut streams);
+            let of_shards = of_shards
+                .map(|(shard, stream)| lookup_on(route, (shard, stream), step, lookup.requests(shard)));
+            match route.unless_ended(try_join_all(of_shards)).await {
+                Ok(replies) => {
+                    self.lookup_streams = streams;
+                    break replies;
+                }
+                Err(error) => self.recover(error, &mut rejoins).await?,
+            }
+        };
+        if !self.watch.stage().is_idle() {
+            self.timeline.looked_up(begun, Instant::now());
+            self.times.hold = HeldTime::default();
+            self.times.exchanged_since(begun, self.times.encoding);
+        }
+        Ok(lookup.assemble(&replies))
+    }
+
+    /// Adds row gradients to the next push. The gradients of an id that repeats are summed.
+    ///
+    /// # Errors
+    /// If the gradients do not fit the tables, or are too large.
+    pub fn attach_rows(&mut self, gradients: Vec<RowGradients>) -> Result<(), ClientError> {
+        self.attached_rows = self.route_rows(gradients)?;
+        Ok(())
+    }
+
+    /// In an averaging run, takes a step with the sum of all workers' row gradients. This is a collective call.
+    ///
+    /// # Errors
+    /// As [`attach_rows`](Self::attach_rows) and [`reduce`](Self::reduce).
+    pub async fn update_rows(
+        &mut self,
+        gradients: Vec<RowGradients>,
+        tag: &str,
+    ) -> Result<Gathered, ClientError> {
+        let routed = self.route_rows(gradients)?;
+        let call = Collective::update_rows(self.world.begin(tag)?, routed);
+        self.call_world(call, None, None).await
+    }
+
+    /// Downloads a table with its optimizer state, and returns the part of each shard.
+    ///
+    /// # Errors
+    /// As [`lookup`](Self::lookup).
+    pub async fn fetch_table(&mut self, table: TableId) -> Result<Vec<Table>, ClientError> {
+        let mut rejoins = 0;
+        loop {
+            let parts = (0..self.route.shards())
+                .map(|shard| fetch_part(&self.route, &self.session.plan, ShardId(shard), table));
+            match self.route.unless_ended(try_join_all(parts)).await {
+                Err(error) => self.recover(error, &mut rejoins).await?,
+                parts => return parts,
+            }
+        }
+    }
+
+    fn route_rows(&self, gradients: Vec<RowGradients>) -> Result<Vec<Vec<RowGradients>>, ClientError> {
+        let (plan, shards) = (self.plan(), self.route.shards());
+        let routed = route_gradients(&plan.model.tables, shards, gradients).map_err(ClientError::invalid)?;
+        let limit = plan.push_row_bytes_max();
+        match routed.iter().map(|rows| RowGradients::bytes(rows)).find(|&bytes| bytes > limit) {
+            Some(bytes) => Err(ClientError::invalid(format!(
+                "one step has {bytes} bytes of row gradients for a shard, over the limit of {limit}; hint: use a \
+                 smaller batch, or raise `--shards-per-server`"
+            ))),
+            None => Ok(routed),
+        }
+    }
+}
+
+/// Returns one shard's replies, end to end.
+async fn lookup_on(
+    route: &Route,
+    (shard, stream): (ShardId, &mut Option<CallStream>),
+    step: Step,
+    wanted: &[(RowRequest, usize)],
+) -> Result<Vec<f32>, ClientError> {
+    let mut rows = Vec::with_capacity(wanted.iter().map(|(_, floats)| floats).sum());
+    for window in wanted.chunks(PIPELINED_MAX) {
+        let CallStream { requests, replies } = match stream {
+            Some(stream) => stream,
+            None => stream.insert(route.open(shard, true).await?),
+        };
+        for (request, _) in window {
+            requests.send(Body::Lookup { step, request: request.clone() }, None).await?;
+        }
+        for &(_, floats) in window {
+            match replies.next().await? {
+                Body::Rows { payload_bytes } if payload_bytes == 4 * floats as u64 => {}
+                other => return Err(ClientError::protocol(shard, brief(&other))),
+            }
+            let start = rows.len();
+            rows.resize(start + floats, 0.0);
+            replies.payload(cast_slice_mut(&mut rows[start..])).await?;
+            route.moved();
+        }
+    }
+    Ok(rows)
+}
+
+async fn fetch_part(
+    route: &Route,
+    plan: &Plan,
+    shard: ShardId,
+    table: TableId,
+) -> Result<Table, ClientError> {
+    let CallStream { mut requests, mut replies } = route.open(shard, false).await?;
+    requests.send(Body::FetchTable { table }, None).await?;
+    let (mut copies, invalid) =
+        (TableCopies::new(plan, shard), |problem| ClientError::protocol(shard, problem));
+    loop {
+        match replies.next().await? {
+            Body::TableBlock { table, block, .. } => copies.add(table, block).map_err(invalid)?,
+            Body::TableSent => return copies.take().get(table).cloned().map_err(invalid),
+            other => return Err(invalid(brief(&other))),
+        }
+        route.moved();
+    }
+}
