@@ -13,7 +13,9 @@ use windlass_common::ids::ServerId;
 use windlass_common::ids::ShardId;
 use windlass_common::plan::Plan;
 use windlass_common::recorder::spans_max;
-use windlass_common::wire::{Body, Header, Profile, Question, Reject, Report, Source, check_metrics};
+use windlass_common::wire::{
+    Body, HEADER_BYTES_MAX, Header, Profile, Question, Reject, Report, Source, check_metrics,
+};
 use windlass_ps_core::SessionId;
 use windlass_ps_core::coordinator::{Copy, Event};
 use windlass_transport::{Connection, FrameReceiver, FrameSender, Priority, Role};
@@ -24,7 +26,7 @@ use crate::coordinator::final_model::{FinalModel, Piece};
 use crate::coordinator::message::{Input, OUTGOING_MAX, Outgoing, PlacementOnce, tell};
 use crate::runtime::at_length;
 
-/// Longest message to the coordinator. The records of a shard come in batches far below it.
+/// Longest message to the coordinator, except from a server, which also sends the blocks of its embedding tables.
 const CONTROL_BYTES_MAX: usize = 1 << 20;
 
 /// The coordinator learns after each piece of this size that a result is still arriving.
@@ -84,7 +86,9 @@ struct Reader {
 impl Reader {
     async fn run(&mut self, first: Header) -> Result<(), SessionError> {
         self.take(first.body).await?;
-        while let Some(bytes) = self.receiver.header(CONTROL_BYTES_MAX, &mut self.header).await? {
+        let limit =
+            if let Role::Server(_) = self.connection.peer() { HEADER_BYTES_MAX } else { CONTROL_BYTES_MAX };
+        while let Some(bytes) = self.receiver.header(limit, &mut self.header).await? {
             let header = Header::decode(bytes)
                 .map_err(|e| SessionError::Refused(Reject::Malformed { reason: e.to_string() }))?;
             self.take(header.body).await?;
