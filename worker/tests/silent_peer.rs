@@ -10,7 +10,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use windlass_common::ids::{ClientId, ServerId, ShardId, Step, WorkerId};
+use windlass_common::embedding::{Lookup, RowOptimizer, TableSpec};
+use windlass_common::ids::{ClientId, ServerId, ShardId, Step, TableId, WorkerId};
+use windlass_common::optimizer::Sgd;
 use windlass_common::wire::{Body, Header, Meter, Phase, Resume, Status, Wait, WorkerReport};
 use windlass_transport::quic_config::{self, quinn};
 use windlass_transport::{Connection, Limits};
@@ -584,6 +586,11 @@ fn of_observer() -> Vec<Case> {
         case(&["SnapshotReader::pull"], "a shard that is mute", SHARD_SILENT, async {
             let (_statuses, mut reader) = observing(&play(Lives, Shard::Mute)).await;
             said(reader.pull(3, &mut Vec::new()).await)
+        }),
+        case(&["SnapshotReader::lookup"], "a shard that is mute", SHARD_SILENT, async {
+            let (_statuses, mut reader) = observing(&play(Lives, Shard::Mute)).await;
+            let table = TableSpec::new("items", 1, 0.0, RowOptimizer::Sgd(Sgd { weight_decay: 0.0 }));
+            said(reader.lookup(3, &Lookup::new(&[table], 1, &[(TableId(0), &[7])]).unwrap()).await)
         }),
         case(&["SnapshotReader::pull"], "half of the values", SHARD_SILENT, async {
             let (_statuses, mut reader) = observing(&play(Lives, Shard::Half)).await;

@@ -1,21 +1,24 @@
 //! Builds an example of every message, and corrupts bytes at random.
 
+use windlass_common::embedding::RecordKind;
 use windlass_common::ids::{
-    ClientId, Examples, GroupId, Sequence, ServerId, ShardId, Stage, Step, Version, WorkerId,
+    ClientId, Examples, GroupId, Sequence, ServerId, ShardId, Stage, Step, TableId, Version, WorkerId,
 };
 use windlass_common::records::Overruns;
 use windlass_common::rng::Rng;
 use windlass_common::wire::{
     Activity, Answer, Begins, Body, Call, CallId, Chunk, ChunkResult, Codec, Fetch, Group, LogEntry, Meter,
     ModelVariable, Moments, OnFinished, Opaque, Operation, Order, Outcome, Part, Profile, PublicationId,
-    Pull, Push, Question, RankNotice, Registry, Reject, Report, Resume, Segment, Signals, SiteActivity,
-    Source, Span, StageInfo, Stop, Times, Traffic, Values, Wait, Welcome, WorkCounts, WorkerReport,
+    Pull, Push, Question, RankNotice, Registry, Reject, Report, Resume, RowGradients, RowRequest, Segment,
+    Signals, SiteActivity, Source, Span, StageInfo, Stop, TableBlock, Times, Traffic, Values, Wait, Welcome,
+    WorkCounts, WorkerReport,
 };
 
 const SHARD: ShardId = ShardId(0);
 const CLIENT: ClientId = ClientId(0);
 const WORKER: WorkerId = WorkerId(0);
 const STEP: Step = Step(0);
+const TABLE: TableId = TableId(0);
 
 /// One message of each kind, with each question and each message of the registry as a kind of its own.
 pub fn one_of_each() -> Vec<Body> {
@@ -172,7 +175,9 @@ fn to_shard() -> Vec<Body> {
         rate: None,
         codec: Codec::F32,
         parts: vec![Part { slice: 0, values: 4 }, Part { slice: 1, values: 2 }],
-        payload_bytes: 24, rows: Vec::new() };
+        payload_bytes: 24,
+        rows: Vec::new(),
+    };
     let group = Group { id: GroupId(0), members: vec![WORKER], on_finished: OnFinished::Skip };
     let operation = Operation::Mean { elements: 2, tensors: None };
     let chunk = Chunk {
@@ -186,7 +191,11 @@ fn to_shard() -> Vec<Body> {
         opaque: Opaque::default(),
         work: None,
         step: STEP,
-        timeout_us: None, rows: Vec::new() };
+        timeout_us: None,
+        rows: vec![RowGradients { table: TABLE, rate: None, ids: vec![7], gradients: vec![0.5] }],
+    };
+    let request = RowRequest { table: TABLE, ids: vec![7] };
+    let block = TableBlock::Records { kind: RecordKind::Row, words: vec![7, 0, 1] };
     vec![
         Body::Open { shard: SHARD },
         Body::Push { push, pull: Some(pull.clone()) },
@@ -198,6 +207,10 @@ fn to_shard() -> Vec<Body> {
         Body::Chunk(Box::new(chunk)),
         Body::Upload { number: 1, state_bytes: None, payload_bytes: 24 },
         Body::Fetch(Fetch { parameters: true, state: true }),
+        Body::Lookup { step: STEP, request: request.clone() },
+        Body::LookupSnapshot { point: 0, request },
+        Body::FetchTable { table: TABLE },
+        Body::TableBlock { shard: SHARD, table: TABLE, block },
         Body::Replicate { shard: SHARD, stream: 1 },
         Body::LogEntry { number: 1, log_entry: LogEntry::Order { at_us: 1, order: Order::Start } },
     ]
@@ -231,6 +244,8 @@ fn from_shard() -> Vec<Body> {
         Body::CallFailed { call: CallId::default(), reason: Reject::NoExamples },
         Body::Uploaded { counts: WorkCounts::default() },
         Body::Fetched { publication: PublicationId::default(), state_bytes: 0, payload_bytes: 0 },
+        Body::Rows { payload_bytes: 4 },
+        Body::TableSent,
         Body::Confirmed { number: 1 },
         Body::Held { sequence: Sequence(0), step: STEP },
         Body::Settled { sequence: Sequence(0), outcome: Outcome::Void },

@@ -46,7 +46,7 @@ fn allowed(role: Role, stream: Stream) -> &'static str {
         (Role::Observer, Stream::Control) => {
             "Watch WatchProfiles Observe Checkpoint Drain Conclude Exited Open"
         }
-        (Role::Observer, Stream::Shard) => "PullSnapshot",
+        (Role::Observer, Stream::Shard) => "PullSnapshot LookupSnapshot",
         _ => "",
     }
 }
