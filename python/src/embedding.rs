@@ -82,11 +82,6 @@ impl LocalTable {
         self.0.read().spec().layout().state
     }
 
-    /// The number of rows in memory.
-    fn stored_rows(&self) -> u64 {
-        self.0.read().stored_rows()
-    }
-
     /// Returns the rows of these ids, end to end.
     fn lookup<'py>(&self, py: Python<'py>, ids: Integers<'_>) -> PyResult<Array<'py, f32>> {
         let ids = unsigned(&ids)?;

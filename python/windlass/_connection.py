@@ -5,13 +5,15 @@ import os
 import signal
 import threading
 import time
-from typing import Any, NamedTuple, NoReturn, cast
+from typing import Any, NamedTuple, NoReturn, TypeVar, cast
 
 from . import _tree
 from ._errors import warn
 from ._launcher import Launcher
 from ._variables import Variables
-from ._windlass import Client, RolledBack, RunEnded, WindlassError
+from ._windlass import Client, RolledBack, RunEnded, ServerTables, WindlassError
+
+Native = TypeVar("Native", Client, ServerTables)
 
 
 class ServerOptimizer(NamedTuple):
@@ -26,7 +28,7 @@ class ServerOptimizer(NamedTuple):
 class _RestartingClient:
     """A client that restarts the script when the run has rolled back, before the script can catch that."""
 
-    def __init__(self, client: Client, launcher: Launcher) -> None:
+    def __init__(self, client: Client | ServerTables, launcher: Launcher) -> None:
         self._client, self._launcher = client, launcher
 
     def __getattr__(self, name: str) -> Any:
@@ -42,9 +44,9 @@ class _RestartingClient:
         return call
 
 
-def restarting(client: Client, launcher: Launcher) -> Client:
+def restarting(client: Native, launcher: Launcher) -> Native:
     """Returns a client that restarts the script instead of raising `RolledBack`."""
-    return cast(Client, _RestartingClient(client, launcher))
+    return cast(Native, _RestartingClient(client, launcher))
 
 
 # A scheduler may signal the servers this much later than a worker.
@@ -75,6 +77,8 @@ class Connection:
         # The training in which a restarted script continues, and the state that its strategy has loaded.
         self.resumed_training = 0
         self.restart_point: dict[str, Any] = {}
+        # Identifies the rows that this process would start its embedding tables with.
+        self.initial_tables = ""
         # Whether the script has been restarted, and has not reached its saved position yet.
         self.is_skipping = False
         # Whether the run has reached its target.

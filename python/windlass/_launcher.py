@@ -42,6 +42,8 @@ class Launcher:
                 hint=f"restart the launcher, or unset {_SOCKET_VARIABLE} to run as a single process",
             )
             raise WindlassError(message) from error
+        # A private directory, which the launcher removes when it exits.
+        self.scratch = Path(path).parent
         self._stream = self._socket.makefile("rb")
         self._writing = threading.RLock()
         self._process = os.getpid()
@@ -92,10 +94,10 @@ class Launcher:
         # The node's GPUs, if this worker sees only some of them.
         self.all_gpus: str | None = hello["all_gpus"]
         # Whether the run may start from the parameters of this process.
-        self._sends_parameters: bool = hello["sends_parameters"]
+        self.sends_parameters: bool = hello["sends_parameters"]
         # Whether this process is a site of a study, and whether it only runs for `windlass describe`.
         self.is_site: bool = hello["is_site"]
-        self.is_described = self.is_site and self._sends_parameters
+        self.is_described = self.is_site and self.sends_parameters
         self.has_joined = False
 
     @property
@@ -189,7 +191,7 @@ class Launcher:
         record_user_modules()
         model = {"variables": variables, "untrained": untrained, "state_bytes": len(state)}
         pieces = values if isinstance(values, list) else [values]
-        self._write(model | options, *([*pieces, state] if self._sends_parameters else []))
+        self._write(model | options, *([*pieces, state] if self.sends_parameters else []))
         reply = self._read()
         if "refused" in reply:
             raise Refused(reply["refused"])

@@ -24,6 +24,7 @@ _DTYPES = {
     "C64": np.dtype(np.complex64),
 }
 _NAMES = {dtype: name for name, dtype in _DTYPES.items()}
+READ_ERRORS = (OSError, ValueError, KeyError, TypeError)
 
 
 def write(path: Path, arrays: Named) -> None:
@@ -55,14 +56,14 @@ def load_into(replica: Replica, path: Path, required: list[str]) -> None:
     """Loads a file that has the required tensors, and none that the model lacks."""
     hint = "pass a model with the same architecture to `--init-from`"
     try:
-        stored = _read(path)
-    except (OSError, ValueError, KeyError, TypeError) as error:
+        stored = read(path)
+    except READ_ERRORS as error:
         raise refused(f"cannot read the model in {path}: {error}", hint=hint) from error
     own = replica.read_all()
     # torch.compile adds this to every name.
     stored = {name if name in own else name.replace("_orig_mod.", ""): a for name, a in stored.items()}
     saved = replica.state_dict().keys()
-    known = own.keys() | saved
+    known = own.keys() | saved | replica.tables.saved_names
     problems = [f"has the tensor {name}, which the model lacks" for name in stored if name not in known]
     # No model file has the buffers that are not persistent.
     problems += [f"lacks the tensor {name}" for name in required if name in saved and name not in stored]
@@ -83,7 +84,8 @@ def _as_complex(array: NDArray[Any], like: NDArray[Any]) -> NDArray[Any]:
     return array[..., 0] + 1j * array[..., 1] if is_pairs else array
 
 
-def _read(path: Path) -> Named:
+def read(path: Path) -> Named:
+    """Maps a file into memory. Raises one of `READ_ERRORS` if it is missing or damaged."""
     data = np.memmap(path, np.uint8, "c")
     start = 8 + int.from_bytes(data[:8].tobytes(), "little")
     header = json.loads(data[8:start].tobytes())

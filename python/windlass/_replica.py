@@ -8,6 +8,8 @@ from typing import Any, NamedTuple
 
 from numpy.typing import NDArray
 
+from ._tables import Tables
+
 Named = dict[str, NDArray[Any]]
 
 
@@ -41,6 +43,8 @@ class Replica(abc.ABC):
     rounds_parameters = False
     # Whether the script keeps its own arrays, and sees what `write` has written only at the end of a step.
     is_copy = False
+    # The embedding tables, whose rows are not among the tensors.
+    tables = Tables({})
 
     @abc.abstractmethod
     def kinds(self) -> dict[str, Kind]:

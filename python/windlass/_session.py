@@ -4,12 +4,12 @@ import atexit
 import contextlib
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 from . import _exit, _model_file, _partition, _random, _tree
-from ._connection import Connection, ServerOptimizer
+from ._connection import Connection, ServerOptimizer, restarting
 from ._errors import refused, warn
 from ._launcher import Launcher, launcher
 from ._layout import Flat
@@ -17,6 +17,7 @@ from ._replica import Replica
 from ._strategies import Average, Gradients, Site, Skipped, Strategy, Updates
 from ._strategies.base import STATE_DICT_FILE
 from ._strategies.checkpoint import FINAL_STATE_FILE
+from ._tables import Tables, tables_file
 from ._variables import Variables
 from ._windlass import Refused, WindlassError
 
@@ -110,7 +111,7 @@ def begin(
         warn(f"validate= has no effect with `--mode {link.mode}`", hint="pass evaluate= for this mode")
     if (previous := current()) is not None:
         previous.finish()
-    starting_digest = _tree.digest(replica.read_all().values())
+    starting_digest = _tree.digest(replica.read_all().values()) + replica.tables.digest()
     if _connection is None:
         _connection = _connect(replica, share, examples, evaluate, optimizer)
     elif (share, optimizer) != (_connection.share, _connection.optimizer):
@@ -147,6 +148,9 @@ def _connect(
     final_state = link.directory / FINAL_STATE_FILE
     if link.extends and final_state.exists():
         state = _tree.loads(final_state.read_bytes()) | {"tensors": state["tensors"]}
+    initial_tables = "a model file" if link.init_from else replica.tables.digest()
+    if replica.tables:
+        state["tables"] = initial_tables
     options: dict[str, Any] = {"share": share, "examples": examples, "evaluates": evaluate is not None}
     options["host_bytes"] = replica.host_bytes(runs_optimizer=share != "gradients")._asdict()
     if optimizer is not None:
@@ -156,14 +160,33 @@ def _connect(
     if link.is_described:
         options["saved"] = _save_other_tensors(link, replica, variables)
     untrained = "" if share == "average" else variables.omitted_digest(replica)
-    client = link.join(
-        variables.declared, variables.pieces(replica), untrained, _tree.dumps(state), **options
-    )
+    with _initial_tables_file(link, replica.tables) as file:
+        options |= {"tables": replica.tables.declared(), "tables_file": file}
+        client = link.join(
+            variables.declared, variables.pieces(replica), untrained, _tree.dumps(state), **options
+        )
+    if replica.tables:
+        replica.tables.connect(restarting(client.tables(), link), share == "average" and link.rank == 0)
     _exit.on_error = _start_over_if_skipping
     atexit.register(_leave, os.getpid())
     connection = Connection(link, client, variables, share, optimizer)
+    connection.initial_tables = initial_tables
     connection.watch_run()
     return connection
+
+
+@contextlib.contextmanager
+def _initial_tables_file(link: Launcher, tables: Tables) -> Iterator[str | None]:
+    """Provides the file that the servers' embedding tables start from, if the launcher needs one."""
+    if not (tables and link.sends_parameters):
+        yield None
+    elif link.init_from is not None:
+        yield str(tables_file(Path(link.init_from)))
+    else:
+        file = link.scratch / f"tables-{os.getpid()}.safetensors"
+        _model_file.write(file, tables.tensors())
+        yield str(file)
+        file.unlink()
 
 
 def _save_other_tensors(link: Launcher, replica: Replica, variables: Variables) -> dict[str, str]:

@@ -15,10 +15,12 @@ from .._errors import refused, warn
 from .._layout import Flat
 from .._progress import Loop, Place
 from .._replica import Replica
+from .._table import Step
 from . import checkpoint, drift
 from .base import Strategy, is_finite
 from .peers import CHECKPOINT, EVALUATE, STOP, Peers
 from .statistics import Statistics
+from .table_sharing import TableSharing
 
 # What each worker sends with its gradients: whether it had a real batch, whether it has loaded weights, a
 # hash of its optimizer settings, a hash of its first gradient, and a hash of its fingerprint if it has one.
@@ -35,6 +37,7 @@ class Average(Strategy):
     def __init__(self, connection: Connection, replica: Replica, training: int) -> None:
         super().__init__(connection, replica, training)
         self.peers = Peers(connection)
+        self.tables = TableSharing(self, self.peers)
         self._checkpoints = checkpoint.Checkpoints(self, self.peers)
         self._mean = np.empty(0, np.float32)
         # The weight of an exchange in place, and the metrics that are held back while it lasts.
@@ -52,6 +55,8 @@ class Average(Strategy):
         if self.progress.training == 0:
             self._checkpoints.load_initial_model()
         self.peers.copy_model(self.replica)
+        if not self.connection.is_skipping:
+            self.tables.restart()
         self._checkpoints.after_join()
         _random.diverge(self.launcher.rank)
 
@@ -59,7 +64,11 @@ class Average(Strategy):
         self.peers.copy_model(self.replica)
         self.has_loaded_weights = False
         self._statistics = Statistics(self.client, self.peers, self.replica)
-        self._checkpoints.before_training()
+        if self._checkpoints.before_training():
+            self.tables.adopt_loaded()
+        else:
+            self.tables.restart()
+        self.replica.tables.forget_initial()
 
     def average_gradients(
         self,
@@ -153,7 +162,12 @@ class Average(Strategy):
 
     def _adopt_loaded_weights(self) -> bool:
         self.has_loaded_weights = False
+        self.tables.adopt_loaded()
         return self.peers.copy_model(self.replica)
+
+    def _step_tables(self, steps: Sequence[Step]) -> None:
+        tables = self.replica.tables
+        self.peers.receive(tables.servers.update(tables.encode(steps), "updating embedding tables"))
 
     def average_statistics(self, weight: float) -> None:
         """Averages the buffers that the latest batch has changed. `weight` is 0 for a filler."""
@@ -224,6 +238,7 @@ class Average(Strategy):
         if not any(has_loaded for has_loaded, _ in complete.values()):
             drift.check({rank: fingerprint for rank, (_, fingerprint) in complete.items()})
         self.peers.copy_model(self.replica, 0 if found[0][1] else min(complete))
+        self.tables.adopt_loaded()
         _random.restore(self.peers.broadcast(_random.capture, "finishing its training"))
         self._checkpoints.save(Place.FINISH)
         # Only rank 0 saves checkpoints.

@@ -1,7 +1,7 @@
 """Defines what the framework adapters ask of every strategy."""
 
 import abc
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import numpy as np
@@ -13,6 +13,7 @@ from .._errors import refused
 from .._layout import Flat, FlatLayout
 from .._progress import Loop, Place, Progress
 from .._replica import Kind, Named, Replica
+from .._table import Step
 
 # The complete final model, which the launcher puts in place of the servers' variables.
 STATE_DICT_FILE = "state_dict.safetensors"
@@ -83,6 +84,19 @@ class Strategy(abc.ABC):
         self.prepare()
         self.progress.mark_trained()
         self.is_in_step = True
+
+    def step_tables(self, steps: Sequence[Step]) -> None:
+        """Call this between `before_step` and `after_step` to update embedding tables."""
+        if self._stopped_at is None:
+            for table, gradients, _ in steps:
+                if not is_finite(gradients.values):
+                    name = table.settings["name"]
+                    self.connection.diverge(f"the gradient of the embedding table {name!r} is not finite")
+            self._step_tables(steps)
+
+    def _step_tables(self, steps: Sequence[Step]) -> None:
+        tables = self.replica.tables
+        tables.servers.attach(tables.encode(steps))
 
     def after_step(self, examples: int, loss: float | None = None) -> None:
         """Call this after an optimizer has changed the replica, with the examples since the last call."""
@@ -161,6 +175,14 @@ class Strategy(abc.ABC):
             FlatLayout(self.replica.read(self.variables.names).values()).shapes
             == self.variables.layout.shapes
         )
+
+    def values_to_publish(self) -> list[Flat]:
+        """Returns the replica's variables, or the servers' own if those belong to an earlier model."""
+        if self.fits_servers():
+            return self.variables.pieces(self.replica)
+        values = self.variables.empty()
+        self.client.fetch(values)
+        return [values]
 
     def check_finite(self) -> None:
         """Fails the run if a parameter or a statistic is NaN or infinite."""

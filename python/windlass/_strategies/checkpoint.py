@@ -27,6 +27,8 @@ def load(connection: Connection, starting_digest: str, resume: bool) -> None:
     digest = found[0][1]
     # The digests are those of the script's weights at its first start, at join and before the first step.
     connection.restart_point = {"init_from": saved.get("init_from"), "digests": [digest]}
+    # Only the first checkpoint of a launch says where its embedding tables have come from.
+    connection.restart_point["tables"] = saved.get("tables")
     if "position" not in saved:
         return
     if not resume or saved["digests"][0] != digest:
@@ -79,19 +81,22 @@ class Checkpoints:
         """Remembers the weights that all workers begin with."""
         self._joined_digest = _tree.digest(self._replica.read_all().values())
 
-    def before_training(self) -> None:
-        """Starts skipping toward the checkpoint, unless the script has loaded its own since `join`."""
+    def before_training(self) -> bool:
+        """Starts skipping toward any checkpoint. Returns False if the script has since loaded its own."""
         saved, digests = self._saved, self._point["digests"]
         if self._progress.training == 0:
             digest = _tree.digest(self._replica.read_all().values())
             digest = "" if digest == self._joined_digest else digest
+            if self._replica.tables:
+                digest += self._peers.broadcast(self._replica.tables.digest, "comparing embedding tables")
             if saved is not None and digests[1:] != [digest]:
                 note(_OWN_CHECKPOINT)
                 saved, self._connection.is_skipping = None, False
             digests[1:] = [digest]
-        self._saved = None
+        is_unchanged, self._saved = saved is self._saved, None
         if saved is not None:
             self._head_for(saved)
+        return is_unchanged
 
     def _head_for(self, saved: dict[str, Any]) -> None:
         launcher, tensors = self._connection.launcher, saved["tensors"]
@@ -108,6 +113,7 @@ class Checkpoints:
 
         def on_arrival() -> None:
             self._replica.write(tensors)
+            self._replica.tables.discard_loaded()
             # This makes room for the optimizer's state.
             tensors.clear()
             if saved["shared"] is not None:
@@ -171,12 +177,7 @@ class Checkpoints:
                 write_atomically(
                     connection.launcher.directory / FINAL_STATE_FILE, *_tree.serialize(state).pieces
                 )
-        if fits:
-            values = variables.pieces(self._replica)
-        else:
-            # The servers' variables belong to an earlier model, and stay as they are.
-            values = [variables.empty()]
-            connection.client.fetch(values[0])
+        values = self._strategy.values_to_publish()
         if place == Place.FINISH and (self.is_repeating or not connection.launcher.keeps_checkpoints):
             return connection.client.publish(values)
         state["tensors"] = variables.remainder(self._replica) if fits else self._replica.read_all()

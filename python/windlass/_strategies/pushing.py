@@ -177,6 +177,7 @@ class Pushing(Strategy):
     def _catch_up(self) -> None:
         """Undoes what a restarted script has loaded again, such as its pretrained weights."""
         self._is_catching_up, self.has_loaded_weights = False, False
+        self.replica.tables.discard_loaded()
         self.load_pulled()
 
     def _prepare(self) -> None:
@@ -185,6 +186,7 @@ class Pushing(Strategy):
             self.weights_loaded()
         if self._is_catching_up:
             self.has_loaded_weights = False
+            self.replica.tables.discard_loaded()
             self.load_pulled()
 
     def before_step(self) -> None:
@@ -205,6 +207,7 @@ class Pushing(Strategy):
         if self.has_loaded_weights and not self.is_over and self.progress.target is None:
             self.has_loaded_weights = False
             self._adopt_loaded_weights()
+            self.replica.tables.discard_loaded()
 
     def _adopt_loaded_weights(self) -> None:
         self._on_assignment()
@@ -216,7 +219,14 @@ class Pushing(Strategy):
 
     def _assign(self, state: _tree.Serialized | None = None) -> None:
         self.check_finite()
-        self.client.publish(self.variables.pieces(self.replica), None if state is None else state.pieces)
+        if state is None:
+            self._publish(self.variables.pieces(self.replica))
+        else:
+            self.client.publish(self.variables.pieces(self.replica), state.pieces)
+
+    def _publish(self, values: Sequence[Flat]) -> None:
+        """Replaces the servers' variables, and any embedding tables that the script has loaded."""
+        (self.replica.tables or self.client).publish(values)
 
     def load_pulled(self) -> None:
         """Gives the replica the parameters of the last pull."""
@@ -384,6 +394,7 @@ class Pushing(Strategy):
             self._board.announce(key, b"loaded")
         else:
             self._board.wait_while(key, b"loading")
+        self.replica.tables.discard_loaded()
         self._load_exact(with_values=True, with_state=False)
         self.check_finite()
         self._check_variances()

@@ -104,7 +104,7 @@ class Updates(Pushing):
             self.client.fetch(current)
             for name in loaded:
                 current[places[name]] = local[places[name]]
-            self.client.publish([current])
+            self._publish([current])
 
     def _on_assignment(self) -> None:
         self._wait_for_background_push()

@@ -9,8 +9,10 @@ import torch
 from .. import _random
 from .._launcher import is_alone, rank
 from . import _group, _hooks, _join, _registry, _schedules, _unchanged
+from ._embedding import Embedding, EmbeddingBag
+from ._load import load
 
-__all__ = ["finish", "join", "no_sync"]
+__all__ = ["Embedding", "EmbeddingBag", "finish", "join", "load", "no_sync"]
 
 
 def join(

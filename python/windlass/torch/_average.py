@@ -28,7 +28,8 @@ class AverageTraining(Training):
     def __init__(self, strategy: Average, replica: TorchReplica) -> None:
         super().__init__(strategy, replica)
         self._structure = self._current_structure()
-        self._early = EarlySending(strategy.launcher.overlaps)
+        # Activation checkpointing looks up rows during the backward pass, for which the client must be free.
+        self._early = EarlySending(strategy.launcher.overlaps and not replica.tables)
         # The loaders that the latest batches came from, and whether a gradient has been computed on those.
         self._advanced: set[object] = set()
         self._has_used_batches = False
@@ -124,7 +125,12 @@ class AverageTraining(Training):
         lrs = [
             float(group["lr"]) for o in optimizers for group in o.param_groups if group.get("lr") is not None
         ]
-        exchange.finish(repr(lrs).encode())
+        tables = {module for module in self.replica.table_modules.values() if module.proxy.requires_grad}
+        for module in tables:
+            module.gradients.follow(module.proxy)
+        fraction = exchange.finish(repr(lrs).encode())
+        for module in tables:
+            module.gradients.after_averaging(module.proxy, fraction)
         self.strategy.average_statistics(exchange.weight)
         self._averaged = weakref.WeakValueDictionary(
             {id(p.grad): p.grad for p in exchange.parameters if p.grad is not None}

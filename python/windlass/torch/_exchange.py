@@ -1,5 +1,6 @@
 """Replaces the gradients of PyTorch parameters with their mean over all workers, in place where possible."""
 
+import struct
 from collections.abc import Sequence
 
 import torch
@@ -10,6 +11,8 @@ from ._overlap import gradient_of
 
 # What a worker has for a parameter.
 _NONE, _DENSE, _SPARSE = range(3)
+# The worker's weight, which follows those in its note.
+_WEIGHT = struct.Struct("<Q")
 # The references to a storage that only one tensor uses: that tensor, and the Python object that is asked.
 _EXCLUSIVE_USE_COUNT = 2
 
@@ -42,17 +45,20 @@ class Exchange:
         self._strategy.send_in_place(self._flatten(count))
 
     @torch.no_grad()
-    def finish(self, settings: bytes) -> None:
-        """Exchanges the other gradients, and returns when all hold their means."""
+    def finish(self, settings: bytes) -> float:
+        """Exchanges the other gradients and waits for all means. Returns this worker's part of the weight."""
         own = bytes(
             _NONE if p.grad is None else _SPARSE if p.grad.is_sparse else _DENSE for p in self.parameters
         )
+        own += _WEIGHT.pack(self.weight)
         notes = self._strategy.finish_in_place(self._flatten(len(self.parameters)), settings, own)
         in_place = set(self._in_place.values())
         for index, (parameter, piece) in enumerate(zip(self.parameters, self._pieces, strict=True)):
             kind = max((note[index] for note in notes), default=_NONE)
             if kind != _DENSE or index not in in_place:
                 _set_gradient(parameter, piece, kind)
+        total: int = sum(_WEIGHT.unpack(note[-_WEIGHT.size :])[0] for note in notes)
+        return self.weight / total if total else 0
 
     def _flatten(self, count: int) -> list[Flat]:
         first = self.sent

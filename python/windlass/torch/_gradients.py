@@ -8,6 +8,7 @@ from torch.optim import Optimizer
 from .._errors import refused, warn
 from .._strategies import Gradients
 from .._strategies.choice import USE_UPDATES
+from . import _row_steps
 from ._optim import Hyperparameters
 from ._overlap import Overlap, gradient_of
 from ._replica import TorchReplica
@@ -78,7 +79,11 @@ class GradientsTraining(Training):
         lr, parameters = self._hyperparameters.current_lr(), self._parameters()
         self.strategy.before_step()
         self.strategy.check_unedited()
-        if unused := next((name for name, p in parameters.items() if p.grad is None), None):
+        _row_steps.step(self._optimizer)
+        proxies = {id(module.proxy) for module in self.replica.table_modules.values()}
+        if unused := next(
+            (n for n, p in parameters.items() if p.grad is None and id(p) not in proxies), None
+        ):
             warn(
                 f"{unused} has no gradient, but the servers still apply weight decay and momentum to it",
                 hint=f"to skip it as PyTorch does, {USE_UPDATES}",
@@ -91,6 +96,7 @@ class GradientsTraining(Training):
             self._overlap.complete()
             self._overlapped_lr = None
             self.strategy.push(self._flat, self.take_examples(), lr, self._loss)
+        _row_steps.after_step()
         # Schedulers check this flag to see whether the optimizer has stepped.
         self._optimizer._opt_called = True  # type: ignore[attr-defined]
         self._count_step(self._optimizer)

@@ -8,10 +8,10 @@ from torch import nn
 from torch.optim import Optimizer
 
 from .. import _partition, _session
-from .._errors import refused, warn
+from .._errors import note, refused, warn
 from .._launcher import Launcher, launcher
 from .._strategies import Average, Gradients, choose
-from . import _group, _hooks
+from . import _group, _hooks, _row_optim
 from ._average import AverageTraining
 from ._data import PartitionedLoader
 from ._gradients import GradientsTraining
@@ -19,7 +19,11 @@ from ._optim import server_equivalent
 from ._order import Division
 from ._replica import TorchReplica
 from ._schedules import ScheduleCheck
+from ._table_module import TableModule
 from ._training import Training
+
+# A sparse embedding with this many elements is much faster as a table.
+_LARGE_EMBEDDING = 1_000_000
 
 
 @dataclasses.dataclass
@@ -46,6 +50,7 @@ def begin(request: Request) -> PartitionedLoader | None:
         _session.check_single_process("torch.join")
     finish()
     _check(request)
+    _check_tables(request)
     _session.has_local_group = _group.has_peers()
     if _group.is_follower():
         is_federated = _group.introduce()
@@ -60,6 +65,9 @@ def begin(request: Request) -> PartitionedLoader | None:
     replica = TorchReplica(
         request.models, request.optimizers, request.buffers, request.schedulers, link.is_released_format
     )
+    _row_optim.configure(replica.table_modules, replica.state.optimizers())
+    if link.rank == 0 and not link.is_evaluator:
+        _note_sparse_embeddings(request.models)
     loader = _partitioned(request, link.is_federated)
     training = _start(request, link, replica, loader)
     if loader is not None:
@@ -97,6 +105,35 @@ def _check(request: Request) -> None:
             'evaluate= needs the model\'s buffers, but buffers="own" keeps them on the workers',
             hint='remove either buffers="own" or evaluate= from join()',
         )
+
+
+def _check_tables(request: Request) -> None:
+    has_tables = any(isinstance(m, TableModule) for model in request.models for m in model.modules())
+    if (earlier := _session.latest()) is not None and (has_tables or earlier.replica.tables):
+        raise refused(
+            "a script with embedding tables can call join() only once",
+            hint="continue in the same training, or start a new run with `--init-from RUN`",
+        )
+    obstacles = [
+        (request.evaluate is not None, "evaluate=", "evaluate in the training loop, and call windlass.log()"),
+        (request.overlap, "overlap=True", "remove it from join()"),
+        (_group.has_peers(), "a worker that consists of several processes", "run one worker per process"),
+    ]
+    for applies, obstacle, hint in obstacles:
+        if has_tables and applies:
+            raise refused(f"embedding tables cannot be used with {obstacle}", hint=hint)
+
+
+def _note_sparse_embeddings(models: list[nn.Module]) -> None:
+    for module in (module for model in models for module in model.modules()):
+        if not isinstance(module, (nn.Embedding, nn.EmbeddingBag)):
+            continue
+        if module.sparse and module.weight.requires_grad and module.weight.numel() >= _LARGE_EMBEDDING:
+            kind = "Embedding" if isinstance(module, nn.Embedding) else "EmbeddingBag"
+            note(
+                f"every step sends all {len(module.weight):,} rows of nn.{kind}(sparse=True); "
+                f"windlass.torch.{kind} sends only the rows that a batch uses"
+            )
 
 
 def _start(

@@ -11,8 +11,10 @@ from torch import nn
 
 from .._errors import refused, warn
 from .._replica import HostBytes, Kind, Named, Replica
+from .._tables import Tables
 from . import _registry
 from ._state import TrainingState
+from ._table_module import TableModule, without_rows
 
 # torch.compile puts this before every name.
 _COMPILED = "_orig_mod."
@@ -53,6 +55,12 @@ class TorchReplica(Replica):
                 "gradients and updates are sent as float32, so float64 parameters lose precision",
                 hint="convert the model with model.float()",
             )
+        self.table_modules = {
+            uncompiled(name.removesuffix(".")): module
+            for name, module in self._named("named_modules", remove_duplicate=False)
+            if isinstance(module, TableModule)
+        }
+        self.tables = Tables({name: module.table for name, module in self.table_modules.items()})
         self.state = TrainingState(self, optimizers, schedulers)
         # How often `write` has been called.
         self.writes = 0
@@ -142,12 +150,14 @@ class TorchReplica(Replica):
         return 2 * sum(int(changed.sum()) for changed in changes) > sum(map(len, changes))
 
     def state_dict(self) -> Named:
-        tensors = [*self._named("state_dict"), *self._extra.items()]
+        with without_rows():
+            tensors = [*self._named("state_dict"), *self._extra.items()]
         return {name: to_numpy(t) for name, t in tensors if isinstance(t, torch.Tensor) and not t.is_sparse}
 
     def saved_names(self) -> dict[str, str]:
         names = {id(tensor): name for name, tensor in self._tensors().items()}
-        saved = [*self._named("state_dict", keep_vars=True), *self._extra.items()]
+        with without_rows():
+            saved = [*self._named("state_dict", keep_vars=True), *self._extra.items()]
         return {key: names[id(tensor)] for key, tensor in saved if id(tensor) in names}
 
     def shared_state(self) -> Any:
@@ -177,6 +187,11 @@ class TorchReplica(Replica):
 
     def load_released_state(self, file: Path, steps: int) -> None:
         self.state.restore_released(file, steps)
+
+
+def uncompiled(module_name: str) -> str:
+    """Returns the name that a module would have without `torch.compile`."""
+    return f"{module_name}.".replace(_COMPILED, "").removesuffix(".")
 
 
 def to_numpy(tensor: torch.Tensor) -> NDArray[Any]:
