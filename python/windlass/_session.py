@@ -181,7 +181,8 @@ def _initial_tables_file(link: Launcher, tables: Tables) -> Iterator[str | None]
     if not (tables and link.sends_parameters):
         yield None
     elif link.init_from is not None:
-        yield str(tables_file(Path(link.init_from)))
+        # To extend a run, the launcher gives the script a copy of the result, but not of its tables.
+        yield str(tables_file(link.directory / "model.safetensors" if link.extends else Path(link.init_from)))
     else:
         file = link.scratch / f"tables-{os.getpid()}.safetensors"
         _model_file.write(file, tables.tensors())

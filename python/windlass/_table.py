@@ -41,7 +41,7 @@ class Table:
 
     def __init__(self, settings: dict[str, Any], tensors: Tensors) -> None:
         """Takes the keys of `[[model.tables]]` in plan.toml. `configure` sets the name and the optimizer."""
-        self.settings = settings | {"name": "", "optimizer": default_optimizer("sgd")}
+        self.settings: dict[str, Any] = settings | {"name": "", "optimizer": default_optimizer("sgd")}
         self.dim: int = settings["dim"]
         self.is_configured = False
         # The run's tables, and the index of this one.

@@ -11,6 +11,7 @@ from workspace import ROOT, requires
 # For each example: its main file and the libraries that it needs.
 EXAMPLES = {
     "pytorch": ("train.py", ["torch"]),
+    "dlrm": ("train.py", ["torch"]),
     "keras": ("train.py", ["keras", "jax"]),
     "jax": ("train.py", ["jax", "optax"]),
     "federated": ("train.py", []),
@@ -61,6 +62,10 @@ def test_documented_command(workspace, command):
     if command.startswith("windlass compare"):
         modes = workspace.json("runs/compare-train/report.json")["modes"]
         assert min(mode["runs"][0]["at_end"]["accuracy"] for mode in modes) > MIN_ACCURACY
+        return
+    if "dlrm" in command:
+        # The numeric features alone give an AUC below 0.65.
+        assert float(re.search(r"^final AUC: (\S+)$", done.stdout, re.MULTILINE)[1]) > 0.75
         return
     assert final_accuracy(done) > MIN_ACCURACY
     if command.startswith("windlass"):

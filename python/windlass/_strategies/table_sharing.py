@@ -22,8 +22,9 @@ class TableSharing:
 
     def restart(self) -> None:
         """Gives the servers the script's first rows, because it does not continue from the checkpoint."""
-        point, path = self._connection.restart_point, self._connection.launcher.init_from
+        point, launcher = self._connection.restart_point, self._connection.launcher
         if self._tables and self._peers.is_leader and point["tables"] != self._connection.initial_tables:
+            path = launcher.directory / "model-before.safetensors" if launcher.extends else launcher.init_from
             path = path or (point["init_from"] if "repeats" in point else None)
             if path and not self._tables.digest():
                 self._tables.load(_model_file.read(tables_file(Path(path))))

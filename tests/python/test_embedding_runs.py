@@ -1,0 +1,241 @@
+"""Embedding tables on the servers: equality with one process, faults, exports and unsupported settings."""
+
+import sys
+
+import pytest
+from faults import Trial, assert_identical
+from workspace import Workspace
+
+torch = pytest.importorskip("torch")
+
+import table_cases  # noqa: E402
+from safetensors.numpy import load_file  # noqa: E402
+
+import windlass.torch  # noqa: E402
+
+# Rows are admitted, expire and are evicted all the time. Each shard's part of `wide` takes several blocks.
+SETUP = """
+import os, sys, faults, torch, windlass, windlass.torch
+from windlass.torch import Embedding, EmbeddingBag
+torch.manual_seed(0)
+model = torch.nn.ModuleDict({
+    "item": Embedding(dim=3, admit_after=2, expire_after=5),
+    "tags": EmbeddingBag(dim=3, optimizer="row-adagrad", lr=0.1, max_rows=40),
+    "wide": Embedding(dim=2048),
+    "head": torch.nn.Linear(3, 1),
+})
+optimizer = torch.optim.Adam(model.parameters(), lr=0.02)
+
+def train(step):
+    generator = torch.Generator().manual_seed(1000 * windlass.rank() + step)
+    ids = (300 * torch.rand(6, 4, generator=generator) ** 2).long() * 0x1234_5678_9ABC_DEF1
+    optimizer.zero_grad()
+    x = model.item(ids).sum(1) + model.tags(ids) + model.wide(ids[:, 0])[:, :3]
+    (model.head(x) - ids[:, :1] % 3).square().mean().backward()
+    optimizer.step()
+    faults.after_step(step)
+"""
+JOIN = 'windlass.torch.join(model, optimizer, share=os.environ.get("SHARE", "auto"))'
+FINISH = """
+windlass.torch.finish(model)
+faults.save(model.state_dict())
+"""
+STEPS = f"""{SETUP}{JOIN}
+for step in windlass.steps(int(os.environ.get("STEPS", 40))):
+    train(step)
+{FINISH}"""
+PLAIN_LOOP = f"""{SETUP}{JOIN}
+for step in range(40):
+    train(step)
+{FINISH}"""
+LOAD_OWN = """
+first, file = 0, f"last-{windlass.rank()}.pt"
+if os.path.exists(file):
+    first, weights, moments = torch.load(file)
+    model.load_state_dict(weights)
+    optimizer.load_state_dict(moments)
+"""
+SAVE_OWN = f"""
+for step in windlass.steps(40 - first):
+    train(first + step)
+    if first + step == 7:
+        torch.save((8, model.state_dict(), optimizer.state_dict()), file)
+{FINISH}"""
+FLAGS = "--workers 2 --checkpoint-every 13steps"
+
+
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+def trial_of(workspace, source=STEPS, name="run", **env):
+    return Trial(workspace, workspace.write(source), name, env)
+
+
+@pytest.fixture(scope="module")
+def undisturbed(tmp_path_factory):
+    """Returns the result of STEPS on one shard, given the strategy."""
+    results = {}
+
+    def result(share="average"):
+        if share not in results:
+            with Workspace(tmp_path_factory.mktemp(share)) as workspace:
+                (trial := trial_of(workspace, SHARE=share)).run("--workers 2 --servers 1")
+                results[share] = trial.result()
+        return results[share]
+
+    return result
+
+
+def assert_exported(file, state_dict):
+    exported = load_file(file)
+    for table in "item", "tags", "wide":
+        order = exported[f"{table}.ids"].argsort()
+        names = f"{table}.ids", f"{table}.weight"
+        assert_identical({n: exported[n][order] for n in names}, {n: state_dict[n] for n in names})
+
+
+@pytest.mark.parametrize(
+    ("name", "share"),
+    [
+        *((name, "average") for name in ["sgd", "combined", "restoring"]),
+        *(
+            slow(name, "average")
+            for name in ["adagrad", "filler", "clipping", "max-norm", "overflow", "fused"]
+        ),
+        ("even", "gradients"),
+        ("restoring", "updates"),
+        slow("restoring", "gradients"),
+    ],
+)
+def test_two_workers_match_pytorch_in_one_process(workspace, name, share):
+    command = ["--", sys.executable, table_cases.__file__, name, share]
+    result = workspace.run("windlass", "train", "--run-dir", "run", "--workers", 2, "--servers", 2, *command)
+    assert "warning:" not in result.stderr
+    model = table_cases.Model(windlass.torch)
+    windlass.torch.load(model, workspace.path / "run")
+    table_cases.assert_matches_pytorch(model, table_cases.CASES[name])
+
+
+def test_one_worker_matches_the_script_without_the_launcher(workspace):
+    alone, launched = trial_of(workspace, name="alone"), trial_of(workspace)
+    workspace.run(*alone.command, env=alone.env)
+    launched.run("--workers 1")
+    assert_identical(launched.result(), alone.result())
+
+
+@pytest.mark.parametrize("share", ["average", "gradients"])
+def test_a_killed_worker_changes_nothing_on_five_shards(workspace, undisturbed, share):
+    trial = trial_of(workspace, SHARE=share)
+    trial.kill_worker(f"{FLAGS} --servers 1 --shards-per-server 5", step=18)
+    assert 0 < trial.restart_step(1) <= 19
+    assert_identical(trial.result(), undisturbed(share))
+
+
+def test_a_standby_takes_over_with_the_same_rows(workspace, undisturbed):
+    trial = trial_of(workspace)
+    trial.kill_server("--workers 2 --replicas 1", step=18, checkpoints=0, recovery="went on")
+    assert_identical(trial.result(), undisturbed("gradients"))
+
+
+def test_a_killed_server_changes_nothing_and_the_export_has_the_live_rows(workspace, undisturbed):
+    trial = trial_of(workspace)
+    trial.kill_server(FLAGS, step=18)
+    result = trial.result()
+    assert trial.restart_step() > 0
+    assert_identical(result, undisturbed())
+    assert_exported(workspace.path / "run/model.tables.safetensors", result)
+    rows = {table["name"]: table["rows"] for table in workspace.summary()["tables"]}
+    assert rows == {name: len(result[f"{name}.ids"]) for name in ("item", "tags", "wide")}
+    assert 0 < rows["item"] < rows["wide"] and 30 < rows["tags"] <= 40
+
+
+def test_a_run_resumes_on_another_number_of_servers(workspace, undisturbed):
+    trial = trial_of(workspace)
+    trial.terminate("--workers 2 --servers 2", step=18)
+    workspace.run("windlass", "checkpoint", "export", "run", "--to", "early.safetensors")
+    assert len(load_file(workspace.path / "early.tables.safetensors")["wide.ids"]) > 50
+    trial.resume("--servers 3")
+    assert trial.restart_step() > 18
+    assert_identical(trial.result(), undisturbed())
+
+
+@pytest.mark.parametrize(
+    ("source", "restart_step"),
+    [
+        (PLAIN_LOOP, 0),
+        slow(f"{SETUP}{LOAD_OWN}{JOIN}{SAVE_OWN}", 8),
+        (f"{SETUP}{JOIN}{LOAD_OWN}{SAVE_OWN}", 8),
+    ],
+    ids=["starts over", "loads before join", "loads after join"],
+)
+def test_the_rows_follow_a_script_that_does_not_use_the_checkpoint(
+    workspace, undisturbed, source, restart_step
+):
+    trial = trial_of(workspace, source)
+    trial.kill_worker(FLAGS, step=18)
+    assert trial.restart_step() == restart_step
+    assert_identical(trial.result(), undisturbed())
+
+
+# The loss is linear, so each step adds exactly 1 to its rows, whatever the order of the pushes.
+COUNTING = """
+import os, faults, torch, windlass, windlass.torch
+table = windlass.torch.Embedding(dim=1, init_range=0)
+optimizer = torch.optim.SGD(table.parameters(), lr=1)
+windlass.torch.join(table, optimizer)
+for step in windlass.steps(int(os.environ.get("STEPS", 30))):
+    optimizer.zero_grad()
+    table(torch.arange(step + 1)).sum().neg().backward()
+    optimizer.step()
+    faults.after_step(step)
+"""
+
+
+def counts(workspace, run="run"):
+    table = windlass.torch.Embedding(dim=1)
+    windlass.torch.load(table, workspace.path / run)
+    return table.state_dict()["weight"].flatten().tolist()
+
+
+@pytest.mark.parametrize("mode", ["async", slow("ssp")])
+def test_each_push_counts_once_in_a_model_that_is_only_a_table(workspace, mode):
+    trial_of(workspace, COUNTING).kill_worker(f"--workers 2 --servers 2 --mode {mode}", step=9, checkpoints=0)
+    assert counts(workspace) == list(range(60, 0, -2))
+
+
+def test_a_finished_run_can_be_extended_and_can_start_another(workspace):
+    trial = trial_of(workspace, COUNTING, STEPS="3")
+    trial.run("--workers 1")
+    trial.env["STEPS"] = "5"
+    trial.resume()
+    assert counts(workspace) == [5, 4, 3, 2, 1]
+    trial_of(workspace, COUNTING, "next", STEPS="2").run("--workers 1 --init-from run")
+    assert counts(workspace, "next") == [7, 5, 3, 2, 1]
+
+
+def test_unsupported_settings_are_rejected(workspace):
+    source = """
+        import pytest, torch, windlass, windlass.torch
+        table = windlass.torch.Embedding(dim=1)
+        optimizer = torch.optim.SGD(table.parameters())
+        for options in {"evaluate": len}, {"overlap": True}:
+            with pytest.raises(windlass.Refused, match="embedding tables cannot be used with"):
+                windlass.torch.join(table, optimizer, **options)
+        table(torch.tensor(1)).backward()
+        with pytest.raises(windlass.Refused, match="not part of the run"):
+            optimizer.step()
+        windlass.torch.join(torch.nn.ModuleDict({"item": table}), optimizer)
+    """
+    stderr = workspace.train(source, "--workers 1 --mode diloco", code=2).stderr
+    assert "item" in stderr and "cannot be trained with local steps" in stderr
+
+
+def test_a_large_sparse_embedding_gets_a_note(workspace):
+    source = """
+        import torch, windlass.torch
+        model = torch.nn.Embedding(100_000, 10, sparse=True)
+        windlass.torch.join(model, torch.optim.SGD(model.parameters()))
+    """
+    result = workspace.train(source, "--workers 1")
+    assert "windlass.torch.Embedding sends only the rows" in result.stdout + result.stderr
