@@ -109,8 +109,8 @@ pub struct Worker {
     is_done: bool,
     /// Whether the values at hand are those for the next push's step.
     is_ready: bool,
-    /// Whether the values that were pulled last are of a history that is no more, and so is what is computed
-    /// on them.
+    /// Whether the values that were pulled last are of an earlier lineage or of another step than the next push.
+    /// What is computed on them is dropped.
     is_void: bool,
     /// Whether the next push has the gradient of the last one, and must be as stale as that.
     repeats: bool,
@@ -327,6 +327,8 @@ impl Worker {
         let computed = self.in_flight.map_or(self.next.step, |pushed| pushed.step.next());
         if computed != next.step {
             self.throw_away();
+            // A worker that rejoins between a pull and its push, as in a lookup, has the values of the wrong step.
+            self.is_void |= !busy && self.version().is_some();
         }
         self.next = next;
         if let Some(pushed) = self.in_flight.take() {

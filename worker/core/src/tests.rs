@@ -248,6 +248,18 @@ fn a_push_computed_on_values_of_another_history_is_void() {
 }
 
 #[test]
+fn a_worker_that_rejoins_before_its_push_sends_it_only_for_the_same_step() {
+    for step in [0, 5] {
+        let mut worker = ready();
+        handle(&mut worker, admitted(next(0, 0)));
+        handle(&mut worker, admitted(next(0, step)));
+        let effects = handle(&mut worker, PUSH);
+        let Some(Effect::Send { push, pull: Some(pull), .. }) = effects.last() else { panic!("{effects:?}") };
+        assert_eq!((push.is_some(), pull.step), if step == 0 { (true, Step(1)) } else { (false, Step(5)) });
+    }
+}
+
+#[test]
 fn one_shard_that_is_finished_ends_the_training() {
     let mut worker = ready();
     handle(&mut worker, PUSH);
