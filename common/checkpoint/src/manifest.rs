@@ -1,6 +1,6 @@
 //! Writes and reads the manifest, which makes a folder a checkpoint.
 //!
-//! The file is one line `windlass checkpoint 3 <bytes of the body> <XXH3 of the body, 128 bits in
+//! The file is one line `windlass checkpoint <format> <bytes of the body> <XXH3 of the body, 128 bits in
 //! hexadecimal>`, then the body in JSON. Only the exact line that would be written for a body is accepted.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,9 @@ use crate::store::Store;
 const MAGIC: &str = "windlass checkpoint ";
 /// The number of the format. It is raised when the files or the meaning of a field change.
 const FORMAT: u64 = 3;
-/// The oldest format that is read. It has no script state, and format 2 has no embedding tables.
+/// The format of a checkpoint without embedding tables, which earlier versions can read too.
+const DENSE_FORMAT: u64 = 2;
+/// The oldest format that is read. It has no script state.
 const FORMAT_MIN: u64 = 1;
 
 /// The run and state that a checkpoint belongs to, and its files.
@@ -224,8 +226,17 @@ impl Manifest {
         if head != header(format, body).as_bytes() {
             return Err(shape());
         }
-        serde_json::from_slice(body)
-            .map_err(|error| malformed(format!("the manifest cannot be parsed: {error}")))
+        let manifest: Self = serde_json::from_slice(body)
+            .map_err(|error| malformed(format!("the manifest cannot be parsed: {error}")))?;
+        // The checksum does not cover the format.
+        match manifest.format() {
+            expected if expected == format.max(DENSE_FORMAT) => Ok(manifest),
+            expected => Err(malformed(format!("the manifest has format {format}, expected {expected}"))),
+        }
+    }
+
+    fn format(&self) -> u64 {
+        if self.row_files().next().is_some() { FORMAT } else { DENSE_FORMAT }
     }
 }
 
@@ -243,5 +254,5 @@ pub fn write_manifest(store: &dyn Store, manifest: &Manifest) -> Result<(), Stor
     let unsound = |why: String| StoreError::Unsound { name: name.clone(), why };
     manifest.check().map_err(|damage| unsound(damage.to_string()))?;
     let body = serde_json::to_vec(manifest).map_err(|error| unsound(error.to_string()))?;
-    store.put(&name, &[header(FORMAT, &body).as_bytes(), &body])
+    store.put(&name, &[header(manifest.format(), &body).as_bytes(), &body])
 }
