@@ -201,5 +201,7 @@ fn times(took: Duration) -> u64 {
 /// pushes, or their computing is emulated.
 pub fn has_limit(plan: &Plan) -> bool {
     let is_emulated = plan.heterogeneity.step_time.is_some();
-    !is_emulated && !matches!(plan.mode, Mode::Fedavg(_) | Mode::Fedbuff { .. } | Mode::Fedasync { .. })
+    !is_emulated
+        && !plan.has_tables()
+        && !matches!(plan.mode, Mode::Fedavg(_) | Mode::Fedbuff { .. } | Mode::Fedasync { .. })
 }

@@ -10,6 +10,7 @@ pub mod federated;
 pub mod loading;
 pub mod observer;
 mod overlap;
+mod recommender;
 pub mod training;
 
 pub use overlap::is_in_parts;

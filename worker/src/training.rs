@@ -10,17 +10,17 @@ use anyhow::{Context, anyhow, ensure};
 use windlass_common::exit::{Exit, FailureKind};
 use windlass_common::ids::{ClientId, Step, WorkerId};
 use windlass_common::kernels::floats::Floats;
-use windlass_common::plan::{Membership, Mode, Plan};
+use windlass_common::plan::{Membership, Mode, Plan, RatingSchema};
 use windlass_common::wire::WorkerReport;
 use windlass_process::{Failure, OrExit};
 
-use crate::ahead;
 use crate::client::{BlockingClient, ClientError, Describe, JoinOptions, Next, Pushed};
 use crate::data::{self, Early, ExampleStream, Gathered, Owned};
 use crate::emulation::Emulation;
 use crate::federated::{self, Validator};
 use crate::models::{self, Batch, Model};
 use crate::overlap::{Computed, Overlap, Passing};
+use crate::{ahead, recommender};
 
 /// What a training worker is told at its start. Everything else is in the plan.
 #[derive(Debug)]
@@ -40,7 +40,7 @@ pub fn train(
     options: TrainingOptions,
     interrupted: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Failure> {
-    train_with(options, interrupted, built_in)
+    train_then(options, interrupted, built_in, |_| Ok(()))
 }
 
 /// As [`train`] in fedavg, and returns the plan and the final parameters. Returns `None` if this worker has left early.
@@ -68,9 +68,18 @@ pub fn train_and_fetch(
     Ok(result)
 }
 
-fn built_in(plan: &Plan) -> anyhow::Result<Box<dyn Model>> {
+/// What a worker trains.
+enum Task {
+    Classifier(Box<dyn Model>),
+    Recommender(RatingSchema),
+}
+
+fn built_in(plan: &Plan) -> anyhow::Result<Task> {
+    if let Some(schema) = plan.ratings() {
+        return Ok(Task::Recommender(schema.clone()));
+    }
     let threads = usize::try_from(plan.training.compute_threads).ok().and_then(NonZeroUsize::new);
-    Ok(models::with_threads(&plan.model.name, threads.unwrap_or(NonZeroUsize::MIN))?)
+    Ok(Task::Classifier(models::with_threads(&plan.model.name, threads.unwrap_or(NonZeroUsize::MIN))?))
 }
 
 /// Trains the model that `model` makes, until the run has all its examples or `interrupted` resolves. Another
@@ -84,14 +93,14 @@ pub fn train_with(
     interrupted: impl Future<Output = ()> + Send + 'static,
     model: impl FnOnce(&Plan) -> anyhow::Result<Box<dyn Model>>,
 ) -> Result<(), Failure> {
-    train_then(options, interrupted, model, |_| Ok(()))
+    train_then(options, interrupted, |plan| model(plan).map(Task::Classifier), |_| Ok(()))
 }
 
 /// As [`train_with`], and calls `finish` before the worker leaves a complete run.
 fn train_then(
     options: TrainingOptions,
     interrupted: impl Future<Output = ()> + Send + 'static,
-    model: impl FnOnce(&Plan) -> anyhow::Result<Box<dyn Model>>,
+    task: impl FnOnce(&Plan) -> anyhow::Result<Task>,
     finish: impl FnOnce(&mut BlockingClient) -> Result<(), ClientError>,
 ) -> Result<(), Failure> {
     let begun = options.data.as_deref().and_then(Early::begin);
@@ -103,7 +112,11 @@ fn train_then(
     });
     let joined = BlockingClient::join_describing(options.join, Some(describe), interrupted);
     let mut client = joined.map_err(failure)?;
-    let trained = model(client.plan()).or_exit(Exit::Input).and_then(|model| {
+    let trained = task(client.plan()).or_exit(Exit::Input).and_then(|task| {
+        let model = match task {
+            Task::Classifier(model) => model,
+            Task::Recommender(schema) => return recommender::train(&mut client, &schema, options.data),
+        };
         if client.validates_only() {
             return validate_only(&mut client, model, options.data);
         }

@@ -50,6 +50,7 @@ impl Plan {
             return PlanError::range("--epochs", training.passes, "use a value above 0 and at most 1000000");
         }
         self.check_tables()?;
+        self.check_ratings()?;
         self.check_clients()?;
         self.check_mode()?;
         self.check_study()?;

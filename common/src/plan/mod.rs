@@ -10,6 +10,7 @@ mod log;
 mod mode;
 mod partition;
 mod process_group;
+mod ratings;
 mod schema;
 mod share;
 mod study;
@@ -33,6 +34,7 @@ pub use log::LogKeeps;
 pub use mode::{COMPENSATED_MAX, Membership, Mode, POLYNOMIAL_EXPONENT, Stale, StalenessScaling};
 pub use partition::{DIRICHLET_CLASS_DRAWS_MAX, DIRICHLET_CLASS_EXAMPLES_MIN, Partition, PartitionError};
 pub use process_group::ProcessGroup;
+pub use ratings::{RatingColumns, RatingScale, RatingSchema};
 pub use schema::{Decimal, Scale, Schema};
 pub use share::Share;
 pub use study::{SITES_MAX, Study};
@@ -437,6 +439,11 @@ impl Plan {
             (!is_own || plan.clients.count != plan.cluster.workers).then(|| plan.clients.clone())
         };
         let training = |plan: &Self| Training { overlap: true, ..plan.training };
+        // The test file may move, as the training file may.
+        let schema = |plan: &Self| Schema {
+            ratings: plan.ratings().map(|ratings| RatingSchema { test_path: None, ..ratings.clone() }),
+            ..plan.data.schema.clone()
+        };
         let differences = [
             ("its model", self.model != other.model),
             ("its mode", self.mode != other.mode),
@@ -451,7 +458,7 @@ impl Plan {
                 self.data.fingerprint != other.data.fingerprint
                     || self.data.train_examples != other.data.train_examples
                     || self.data.validation != other.data.validation
-                    || self.data.schema != other.data.schema,
+                    || schema(self) != schema(other),
             ),
             ("its clients", clients(self) != clients(other)),
         ];

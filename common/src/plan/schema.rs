@@ -5,7 +5,7 @@ use std::iter::repeat_n;
 
 use serde::{Deserialize, Serialize};
 
-use super::{OWN_MODEL, Plan, PlanError};
+use super::{OWN_MODEL, Plan, PlanError, RatingSchema};
 use crate::layout::Variable;
 
 /// What the data of a run look like. Each file is matched to it by name.
@@ -41,6 +41,9 @@ pub struct Schema {
     /// run begins.
     #[serde(skip_serializing_if = "is_no")]
     pub to_be_pooled: bool,
+    /// Present if the data are ratings, which have no classes or features.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ratings: Option<RatingSchema>,
 }
 
 fn is_no(is: &bool) -> bool {

@@ -12,10 +12,10 @@ pub struct Metrics {
     /// Fraction of the test examples that were classified correctly, 0 to 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub accuracy: Option<f64>,
-    /// Mean loss over the test examples; for built-in models, cross-entropy in nats.
+    /// Mean loss over the test examples; cross-entropy in nats for built-in classifiers, and squared error for `mf`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<f64>,
-    /// Other metrics that a script reported, by name.
+    /// Other metrics by name: those that a script reported, or `rmse` for `mf`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty", deserialize_with = "null_as_nan")]
     pub metrics: BTreeMap<String, f64>,
 }

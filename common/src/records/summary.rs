@@ -130,6 +130,9 @@ pub struct LauncherSummary {
     pub test_accuracy: Option<f64>,
     /// Mean loss of the final model on the test data.
     pub test_loss: Option<f64>,
+    /// Root mean squared error of the built-in recommender on the test ratings.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub test_rmse: Option<f64>,
     /// Seconds from the start of the launcher to the first step.
     pub launch_to_first_step_s: Option<f64>,
     /// The fraction of CPU time that the hypervisor gave to other virtual machines.

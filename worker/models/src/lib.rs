@@ -9,6 +9,7 @@ mod convolution;
 mod dense;
 mod features;
 mod loss;
+mod mf;
 mod mlp;
 mod names;
 #[cfg(test)]
@@ -31,6 +32,7 @@ use dense::Accumulate;
 
 pub use cnn::Cnn;
 pub use features::{Features, scale};
+pub use mf::{MatrixFactorization, MfError, MfGradients};
 pub use mlp::Mlp;
 pub use names::{ModelError, by_name};
 pub use passes::{Passes, Whole};

@@ -15,6 +15,7 @@ mod numbers;
 mod owned;
 pub mod partition;
 mod planned;
+pub mod ratings;
 mod rows;
 mod scaling;
 mod source;

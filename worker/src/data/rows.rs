@@ -49,7 +49,7 @@ pub(super) fn for_each_row<E: From<DataError>>(
 
 /// Whether a quote has taken in the rows after it, up to the end of the file or another stray quote. A cell may have
 /// line breaks, but not together with the separators of a whole row.
-fn has_open_quote(row: &ByteRecord, separator: u8, columns: usize) -> bool {
+pub(super) fn has_open_quote(row: &ByteRecord, separator: u8, columns: usize) -> bool {
     let holds_a_row =
         |cell: &[u8]| cell.contains(&b'\n') && cell.split(|&byte| byte == separator).count() >= columns;
     let cells = row.as_slice();
@@ -57,7 +57,7 @@ fn has_open_quote(row: &ByteRecord, separator: u8, columns: usize) -> bool {
 }
 
 /// The line on which a row begins, after it has been read. Lines are counted up to the end of the row.
-fn first_line(row: &ByteRecord, next_line: u64) -> u64 {
+pub(super) fn first_line(row: &ByteRecord, next_line: u64) -> u64 {
     let cells = row.as_slice();
     // A quote that is never closed takes the end of the last line with it.
     let is_open = cells.ends_with(b"\n");
@@ -65,7 +65,7 @@ fn first_line(row: &ByteRecord, next_line: u64) -> u64 {
     next_line.saturating_sub(inside as u64 + u64::from(!is_open))
 }
 
-fn csv_error(file: &Path, error: csv::Error) -> DataError {
+pub(super) fn csv_error(file: &Path, error: csv::Error) -> DataError {
     match error.into_kind() {
         csv::ErrorKind::Io(source) => read_error(file, source),
         kind => DataError::Csv { file: file.to_owned(), reason: format!("{kind:?}") },

@@ -15,6 +15,7 @@ static NONE: Schema = Schema {
     missing: None,
     scale: None,
     to_be_pooled: false,
+    ratings: None,
 };
 pub(super) const LABEL: Columns<'static> =
     Columns { label: "label", group: None, schema: &NONE, merge: true };

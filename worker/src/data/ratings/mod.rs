@@ -1,0 +1,232 @@
+//! Loads the ratings that users have given to items.
+
+mod columns;
+mod reader;
+mod records;
+
+use std::path::{Path, PathBuf};
+
+use bytemuck::cast_slice;
+use windlass_common::plan::{Plan, RatingColumns, RatingScale, RatingSchema};
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
+
+use super::split::hold_out;
+use super::{DataError, table};
+pub use reader::{RatingReader, RatingRow};
+
+/// Without a test file, one rating in this many is held out, as for classifiers.
+const TEST_ONE_IN: usize = 6;
+
+/// The key of a user or an item in its embedding table: an integer is its own key, and other text is hashed with XXH3.
+///
+/// `007` is text, so that it differs from `7`. `7.0` is an integer, because pandas often writes ids that way.
+pub fn key_of(id: &str) -> u64 {
+    let integer = id.strip_suffix(".0").unwrap_or(id);
+    let is_canonical = integer == "0" || !integer.trim_start_matches('-').starts_with(['0', '+']);
+    integer.parse().ok().filter(|_| is_canonical).map_or_else(|| xxh3_64(id.as_bytes()), i64::cast_unsigned)
+}
+
+/// Ratings in the order of their file, as three columns of equal length.
+#[derive(Clone, Debug, Default)]
+pub struct Ratings {
+    /// The [key](key_of) of each rating's user.
+    pub users: Vec<u64>,
+    /// The key of its item.
+    pub items: Vec<u64>,
+    /// The rating itself.
+    pub values: Vec<f32>,
+}
+
+impl Ratings {
+    /// Reads all ratings of a file.
+    ///
+    /// # Errors
+    /// If the file is malformed or has no ratings.
+    pub fn read(file: &Path, columns: &RatingColumns) -> Result<Self, DataError> {
+        let (mut reader, mut ratings) = (RatingReader::open(file, columns)?, Self::default());
+        while let Some(RatingRow { user, item, rating }) = reader.next_row()? {
+            ratings.users.push(key_of(&user));
+            ratings.items.push(key_of(&item));
+            ratings.values.extend(rating);
+        }
+        if ratings.values.is_empty() { Err(no_ratings(file)) } else { Ok(ratings) }
+    }
+
+    /// The ratings at these positions.
+    #[must_use]
+    pub fn subset(&self, indices: &[u32]) -> Self {
+        let indices = || indices.iter().map(|&index| index as usize);
+        Self {
+            users: indices().map(|index| self.users[index]).collect(),
+            items: indices().map(|index| self.items[index]).collect(),
+            values: indices().map(|index| self.values[index]).collect(),
+        }
+    }
+
+    /// The distinct keys of the users and of the items, in ascending order.
+    pub fn distinct_keys(&self) -> [Vec<u64>; 2] {
+        [&self.users, &self.items].map(|keys| {
+            let mut keys = keys.clone();
+            keys.sort_unstable();
+            keys.dedup();
+            keys
+        })
+    }
+
+    /// The mean, the standard deviation and the range.
+    pub fn scale(&self) -> RatingScale {
+        let (values, count) = (|| self.values.iter().copied().map(f64::from), self.values.len() as f64);
+        let mean = values().sum::<f64>() / count;
+        RatingScale {
+            mean,
+            deviation: (values().map(|value| (value - mean) * (value - mean)).sum::<f64>() / count).sqrt(),
+            min: values().fold(f64::INFINITY, f64::min),
+            max: values().fold(f64::NEG_INFINITY, f64::max),
+        }
+    }
+
+    /// A hash that is the same for the same ratings in any file format.
+    pub fn fingerprint(&self) -> String {
+        let mut hash = Xxh3::new();
+        hash.update(cast_slice(&self.users));
+        hash.update(cast_slice(&self.items));
+        hash.update(cast_slice(&self.values));
+        format!("{:016x}", hash.digest())
+    }
+
+    /// The size in memory.
+    pub fn bytes(&self) -> u64 {
+        (self.values.len() * (2 * size_of::<u64>() + size_of::<f32>())) as u64
+    }
+
+    /// Removes and returns `count` ratings. Which ones depends only on the number of ratings.
+    fn hold_out(&mut self, count: usize) -> Self {
+        // The limit on the size of a file keeps the number of ratings below 2^32.
+        let (held, rest) = hold_out(self.values.len() as u32, count);
+        let held = self.subset(&held);
+        *self = self.subset(&rest);
+        held
+    }
+}
+
+/// The files that hold a run's ratings.
+#[derive(Debug)]
+pub struct RatingFiles {
+    /// The training ratings.
+    pub train: PathBuf,
+    /// The test ratings, unless they are held out of `train`.
+    pub test: Option<PathBuf>,
+}
+
+impl RatingFiles {
+    /// Resolves `path`, which is a file or a directory with `train.csv` and `test.csv`.
+    ///
+    /// # Errors
+    /// If a directory lacks one of its files.
+    pub fn find(path: &Path, schema: &RatingSchema) -> Result<Self, DataError> {
+        let test = schema.test_path.as_ref().map(PathBuf::from);
+        if !path.is_dir() {
+            return Ok(Self { train: path.to_owned(), test });
+        }
+        Ok(Self {
+            train: Self::part(path, "train")?,
+            test: Some(test.map_or_else(|| Self::part(path, "test"), Ok)?),
+        })
+    }
+
+    /// The file `train.csv` or `test.csv` of a directory, where `part` is its name without the extension.
+    ///
+    /// # Errors
+    /// If there is no such file.
+    pub fn part(directory: &Path, part: &str) -> Result<PathBuf, DataError> {
+        let missing = || {
+            invalid(
+                directory,
+                None,
+                format!("the directory has no {part}.csv"),
+                "pass the ratings file itself",
+            )
+        };
+        table::find(directory, part)?.ok_or_else(missing)
+    }
+}
+
+/// A run's ratings, split for training, validation and testing.
+#[derive(Debug)]
+pub struct RatingData {
+    /// The ratings to train on.
+    pub train: Ratings,
+    /// The ratings of `--validation`.
+    pub validation: Option<Ratings>,
+    /// The test ratings.
+    pub test: TestRatings,
+}
+
+/// The test ratings. A separate file is read on demand, so workers do not need it.
+#[derive(Debug)]
+pub enum TestRatings {
+    /// A part of the training file.
+    HeldOut(Ratings),
+    /// A separate file.
+    File(PathBuf),
+}
+
+impl TestRatings {
+    /// Returns the ratings.
+    ///
+    /// # Errors
+    /// As [`Ratings::read`].
+    pub fn load(self, columns: &RatingColumns) -> Result<Ratings, DataError> {
+        match self {
+            Self::HeldOut(ratings) => Ok(ratings),
+            Self::File(file) => Ratings::read(&file, columns),
+        }
+    }
+}
+
+impl RatingData {
+    /// Loads and splits the ratings at `path`, in the same way in every process.
+    ///
+    /// # Errors
+    /// If a file is malformed, has too few ratings, or does not match the plan's fingerprint.
+    pub fn load(plan: &Plan, schema: &RatingSchema, path: &Path) -> Result<Self, DataError> {
+        let files = RatingFiles::find(path, schema)?;
+        let mut train = Ratings::read(&files.train, &schema.columns)?;
+        let test = match (files.test, train.values.len()) {
+            (Some(file), _) => TestRatings::File(file),
+            (None, 1) => return Err(DataError::TooFewToHoldOut { file: files.train }),
+            (None, count) => TestRatings::HeldOut(train.hold_out(count.div_ceil(TEST_ONE_IN))),
+        };
+        let (sought, found) = (plan.data.validation, train.values.len());
+        if sought >= found as u64 {
+            return Err(DataError::Validation { sought, found, source_path: files.train });
+        }
+        let validation = (sought > 0).then(|| train.hold_out(sought as usize));
+        if !plan.data.fingerprint.is_empty() && train.fingerprint() != plan.data.fingerprint {
+            let problem = "these are not the ratings that the run was planned with";
+            return Err(invalid(path, None, problem, "pass the original data with `--data`"));
+        }
+        Ok(Self { train, validation, test })
+    }
+}
+
+fn invalid(file: &Path, line: Option<u64>, problem: impl Into<String>, hint: impl Into<String>) -> DataError {
+    DataError::Ratings { file: file.to_owned(), line, problem: problem.into(), hint: hint.into() }
+}
+
+fn no_ratings(file: &Path) -> DataError {
+    invalid(file, None, "the file has no ratings", "each line needs a user, an item and a rating")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_plain_integers_are_their_own_keys() {
+        assert_eq!(["0", "7", "7.0", "-1"].map(key_of), [0, 7, 7, u64::MAX]);
+        for text in ["007", "+7", "-0", "7.5", "18446744073709551615", "alice"] {
+            assert_eq!(key_of(text), xxh3_64(text.as_bytes()), "{text}");
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! Reads and validates the rows of a ratings file, one at a time.
+
+use std::borrow::Cow;
+use std::path::Path;
+
+use windlass_common::plan::RatingColumns;
+
+use super::columns::ColumnPositions;
+use super::no_ratings;
+use super::records::Records;
+use crate::data::DataError;
+use crate::data::text::decode;
+
+/// Squared errors of ratings up to this magnitude fit into an f32.
+const RATING_MAX: f32 = 1e15;
+/// Unix time has been above this since 1973.
+const TIMESTAMP_MIN: f32 = 1e8;
+
+/// One row of a ratings file, with the ids as they are written there.
+#[derive(Debug)]
+pub struct RatingRow<'a> {
+    /// The user's id.
+    pub user: Cow<'a, str>,
+    /// The item's id.
+    pub item: Cow<'a, str>,
+    /// `None` if the file was opened with [`RatingReader::open_pairs`].
+    pub rating: Option<f32>,
+}
+
+/// An open ratings file.
+pub struct RatingReader<'a> {
+    records: Records<'a>,
+    positions: ColumnPositions,
+    /// Whether the current record has yet to be returned.
+    is_pending: bool,
+}
+
+impl std::fmt::Debug for RatingReader<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RatingReader").field("file", &self.records.file).finish_non_exhaustive()
+    }
+}
+
+impl<'a> RatingReader<'a> {
+    /// Opens a file, and detects its separator, its header and the columns that are not specified.
+    ///
+    /// # Errors
+    /// If the file is unreadable or empty, or lacks a column.
+    pub fn open(file: &'a Path, columns: &RatingColumns) -> Result<Self, DataError> {
+        let reader = Self::new(file, columns, true)?;
+        if !reader.has_header() && columns.rating.is_none() && reader.rating()? >= Some(TIMESTAMP_MIN) {
+            return Err(reader.records.error(
+                "the third column looks like a timestamp, not a rating",
+                "mf needs explicit ratings, so pass their position with `--rating-column`",
+            ));
+        }
+        Ok(reader)
+    }
+
+    /// As [`open`](Self::open), but reads only the users and the items.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn open_pairs(file: &'a Path, columns: &RatingColumns) -> Result<Self, DataError> {
+        Self::new(file, columns, false)
+    }
+
+    /// Whether the first line has column names.
+    pub fn has_header(&self) -> bool {
+        self.positions.has_header
+    }
+
+    /// The next row; `None` at the end of the file.
+    ///
+    /// # Errors
+    /// If the row is malformed. The error names its line.
+    pub fn next_row(&mut self) -> Result<Option<RatingRow<'_>>, DataError> {
+        if !std::mem::take(&mut self.is_pending) && !self.records.advance()? {
+            return Ok(None);
+        }
+        let (user, item) =
+            (self.field(self.positions.user, "user")?, self.field(self.positions.item, "item")?);
+        Ok(Some(RatingRow { user, item, rating: self.rating()? }))
+    }
+
+    fn new(file: &'a Path, columns: &RatingColumns, needs_rating: bool) -> Result<Self, DataError> {
+        let mut records = Records::open(file)?;
+        if !records.advance()? {
+            return Err(no_ratings(file));
+        }
+        let positions = ColumnPositions::find(&records, columns, needs_rating)?;
+        Ok(Self { is_pending: !positions.has_header, records, positions })
+    }
+
+    fn field(&self, position: usize, role: &str) -> Result<Cow<'_, str>, DataError> {
+        match decode(&self.records.record[position]) {
+            field if field.is_empty() => {
+                Err(self.records.error(format!("the {role} is missing"), "fill it in, or remove the line"))
+            }
+            field if field.contains('\n') => {
+                Err(self.records.error("a quote is not closed", "close or remove it"))
+            }
+            field => Ok(field),
+        }
+    }
+
+    fn rating(&self) -> Result<Option<f32>, DataError> {
+        let Some(position) = self.positions.rating else { return Ok(None) };
+        let field = self.field(position, "rating")?;
+        let number = match field.split_once(',') {
+            // Before three digits, a comma may separate thousands.
+            Some((whole, decimals)) if decimals.len() != 3 => format!("{whole}.{decimals}").parse::<f32>(),
+            _ => field.parse(),
+        };
+        match number {
+            Ok(rating) if rating.abs() <= RATING_MAX => Ok(Some(rating)),
+            _ => Err(self.records.error(
+                format!("{field:?} is not a valid rating"),
+                "write a number such as 4 or 3.5, or choose another `--rating-column`",
+            )),
+        }
+    }
+}

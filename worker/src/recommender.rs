@@ -1,0 +1,93 @@
+//! Trains the built-in recommender: look up a batch's rows, compute their gradients, push.
+
+use std::path::PathBuf;
+use std::time::Instant;
+
+use anyhow::Context;
+use windlass_common::exit::Exit;
+use windlass_common::ids::{ClientId, Step, WorkerId};
+use windlass_common::plan::{Plan, RatingSchema};
+use windlass_common::wire::{RowGradients, WorkerReport};
+use windlass_process::{Failure, OrExit};
+
+use crate::client::{BlockingClient, Next};
+use crate::data::ExampleStream;
+use crate::data::ratings::{RatingData, Ratings};
+use crate::emulation::Emulation;
+use crate::models::MatrixFactorization as Mf;
+use crate::training::{check_loss, failure, microseconds};
+
+/// Trains until the run is complete. `path` is this node's copy of the data, if it is not where the plan has it.
+pub(crate) fn train(
+    client: &mut BlockingClient,
+    schema: &RatingSchema,
+    path: Option<PathBuf>,
+) -> Result<WorkerReport, Failure> {
+    let plan = client.plan().clone();
+    let model = Mf::of_plan(&plan).or_exit(Exit::Input)?;
+    let path = path.unwrap_or_else(|| PathBuf::from(&plan.data.path));
+    let data =
+        RatingData::load(&plan, schema, &path).context("could not load the data").or_exit(Exit::Input)?;
+    let mut batches = RatingBatches::new(&plan, data.train)?;
+    let (mut bias, mut report) = (client.values(), WorkerReport::default());
+    let mut next = client.pull(&mut bias).map_err(failure)?;
+    let first = if let Next::Step(step) = next { step } else { Step(0) };
+    let mut emulation = Emulation::new(&plan, client.worker(), first).reporting_to(client.timeline());
+    let began = Instant::now();
+    while let Next::Step(step) = next {
+        let Ratings { users, items, values } = batches.of(step, client.assigned())?;
+        let rows = client.lookup(&[(Mf::USERS, &users), (Mf::ITEMS, &items)]).map_err(failure)?;
+        let begun = emulation.begin();
+        let targets = Vec::from_iter(values.iter().map(|&rating| schema.scale.score(rating)));
+        let gradients = model.gradients(bias[0], &rows[0], &rows[1], &targets);
+        emulation.finish(begun);
+        let loss = gradients.squared_error * schema.scale.deviation.powi(2) as f32;
+        check_loss(loss, step)?;
+        let row_gradients = vec![
+            RowGradients { table: Mf::USERS, rate: None, ids: users, gradients: gradients.users },
+            RowGradients { table: Mf::ITEMS, rate: None, ids: items, gradients: gradients.items },
+        ];
+        client.attach_rows(row_gradients).map_err(failure)?;
+        let (mut dense, work) = (client.gradient(), client.batch(targets.len() as u32, loss));
+        dense[0] = gradients.bias;
+        report.steps += 1;
+        report.work += targets.len() as u64;
+        next = client.push_pull(dense, work, &mut bias).map_err(failure)?;
+    }
+    report.finished = true;
+    report.compute_us = microseconds(emulation.computing());
+    report.active_us = microseconds(began.elapsed());
+    tracing::info!(steps = report.steps, "finished");
+    Ok(report)
+}
+
+/// The clients take turns in one order of all ratings, which is reshuffled every epoch. With fixed partitions, a fast
+/// worker overfits its own: two stragglers in async raised the RMSE on MovieLens 100K from 0.908 to 0.916.
+struct RatingBatches {
+    ratings: Ratings,
+    stream: ExampleStream,
+    clients: u64,
+    size: usize,
+    indices: Vec<u32>,
+}
+
+impl RatingBatches {
+    fn new(plan: &Plan, ratings: Ratings) -> Result<Self, Failure> {
+        let (count, clients) = (ratings.values.len() as u32, plan.clients.count);
+        let stream = ExampleStream::new(plan.seed, WorkerId(0), (0..count).collect()).or_exit(Exit::Input)?;
+        let size = plan.training.batch.min(count.div_ceil(clients)) as usize;
+        Ok(Self { ratings, stream, clients: clients.into(), size, indices: Vec::new() })
+    }
+
+    /// The batch of a step, for a worker with these clients.
+    fn of(&mut self, step: Step, assigned: &[ClientId]) -> Result<Ratings, Failure> {
+        let count = assigned.len() as u64;
+        let turn = step
+            .0
+            .checked_div(count)
+            .ok_or_else(|| Failure::new(Exit::Run, "this worker was assigned no ratings"))?;
+        let client = assigned[(step.0 % count) as usize];
+        self.stream.batch(turn * self.clients + u64::from(client.0), self.size, &mut self.indices);
+        Ok(self.ratings.subset(&self.indices))
+    }
+}
