@@ -5,7 +5,7 @@ use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{
     Clients, Cluster, Data, FORMAT, LEASE_S, Membership, Mode, Model, Plan, STALL_DEADLINE_S, Training,
 };
-use windlass_common::wire::{CheckpointStatus, Checkpointed, Meter, Phase, Status};
+use windlass_common::wire::{CheckpointStatus, Checkpointed, Meter, Phase, Status, TableStatus};
 use windlass_worker::models::by_name;
 
 use crate::args::{self, Command};
@@ -110,4 +110,11 @@ pub(crate) fn status(examples: u64, target: u64) -> Status {
 /// A saved checkpoint.
 pub(crate) fn kept(number: u64, examples: u64) -> Checkpointed {
     Checkpointed { number, at_us: 5, examples: Examples(examples), rounds: 0 }
+}
+
+/// The most embedding tables that a model may have. The largest come last, and have awkward names.
+pub(crate) fn many_tables() -> Vec<TableStatus> {
+    let awkward = ["é".repeat(100), "a\n\x1b[2J".into(), String::new()];
+    let names = (0..253).map(|number| format!("features.{number}")).chain(awkward);
+    names.zip(0..).map(|(name, rows)| TableStatus { name, rows, bytes: 1000 * rows }).collect()
 }

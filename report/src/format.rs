@@ -96,6 +96,17 @@ pub fn counted(number: impl Into<u64>, thing: &str) -> String {
     format!("{} {thing}{plural}", grouped(number))
 }
 
+/// The name of an embedding table on one short line. A long name keeps its end, where the paths of modules differ.
+pub fn table_name(name: &str) -> String {
+    const CHARS_MAX: usize = 48;
+    let printable = name.chars().map(|c| if c.is_control() { char::REPLACEMENT_CHARACTER } else { c });
+    match name.chars().count() {
+        0 => "(unnamed)".to_owned(),
+        1..=CHARS_MAX => printable.collect(),
+        count => std::iter::once('…').chain(printable.skip(count + 1 - CHARS_MAX)).collect(),
+    }
+}
+
 /// Joins items as in `a, b and c`. A long list is cut short.
 pub fn listed(items: &[impl AsRef<str>]) -> String {
     const SHOWN_MAX: usize = 6;

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use windlass_report::live::{LiveClient, LiveRun, LiveShard, LiveWorker};
+use windlass_report::live::{LiveClient, LiveRun, LiveShard, LiveTable, LiveWorker};
 
 /// The name, help text and value of a metric. Names of counters end in `_total`.
 type Metric<T> = (&'static str, &'static str, fn(&T) -> Option<f64>);
@@ -97,6 +97,17 @@ const SHARD_METRICS: &[Metric<LiveShard>] = &[
     }),
 ];
 
+const TABLE_METRICS: &[Metric<LiveTable>] = &[
+    ("windlass_table_rows", "Rows of the embedding table. Healthy: levels off.", |table| {
+        Some(table.rows as f64)
+    }),
+    (
+        "windlass_table_memory_bytes",
+        "Memory of the embedding table on all shards. Healthy: below the servers' memory.",
+        |table| Some(table.bytes as f64),
+    ),
+];
+
 const CLIENT_METRICS: &[Metric<LiveClient>] = &[(
     "windlass_client_updates_total",
     "Updates from the client that were aggregated. Healthy: increases for all clients.",
@@ -118,6 +129,7 @@ pub(super) fn text(runs: &[&LiveRun]) -> String {
         families(runs, RUN_METRICS, std::slice::from_ref, |_| String::new()),
         families(runs, WORKER_METRICS, |run| &run.workers, |worker| label("worker", &worker.worker)),
         families(runs, SHARD_METRICS, |run| &run.shards, |shard| label("shard", &shard.shard)),
+        families(runs, TABLE_METRICS, |run| &run.tables, |table| label("table", &table.name)),
         families(runs, CLIENT_METRICS, |run| &run.clients, |client| label("client", &client.name)),
     ]
     .concat()

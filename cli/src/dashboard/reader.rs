@@ -7,9 +7,11 @@ use windlass_common::ids::{Examples, Step};
 use windlass_common::plan::{OWN_MODEL, Plan};
 use windlass_common::records::{Evaluation, Summary};
 use windlass_common::schedule::Shape;
-use windlass_common::wire::{Profile, Status, WorkerState};
+use windlass_common::wire::{Profile, Status, TableStatus, WorkerState};
 use windlass_ps::{LastStatus, STATUS_FILE};
-use windlass_report::live::{KeptModel, LiveClient, LiveEvaluation, LiveRun, LiveWorker, Position};
+use windlass_report::live::{
+    KeptModel, LiveClient, LiveEvaluation, LiveRun, LiveTable, LiveWorker, Position,
+};
 
 use super::feed::{LiveState, Sample, StatusFeed};
 use super::files::{JsonFile, Stamp, stamp};
@@ -17,7 +19,7 @@ use super::log::{History, RunLog};
 use super::{processes, sites};
 use crate::launcher::model_history;
 use crate::run_dir::clients_file::{CLIENTS_FILE, ClientsFile, LISTED_MAX};
-use crate::run_dir::{EVALUATIONS_FILE, EVENTS_FILE, MODEL_FILE, PLAN_FILE, SUMMARY_FILE, read_plan};
+use crate::run_dir::{BEST_FILE, EVALUATIONS_FILE, EVENTS_FILE, PLAN_FILE, SUMMARY_FILE, read_plan};
 
 /// Only this many recent models are listed. Older ones can still be downloaded.
 const MODELS_MAX: usize = 100;
@@ -181,6 +183,7 @@ impl RunSnapshot {
         run.progress = (total > 0).then(|| (done as f64 / total as f64).min(1.0));
         (run.wire_up, run.wire_down) = (status.meter.wire_up, status.meter.wire_down);
         run.metrics.clone_from(&status.metrics);
+        run.tables = status.tables.iter().map(live_table).collect();
         run.workers = processes::workers(status, &self.profiles, window);
         processes::update_shards(&mut run.shards, status, &self.profiles);
         run.study = sites::study(&run.name, status);
@@ -208,6 +211,7 @@ impl RunSnapshot {
             (summary.steps, summary.examples, summary.examples_wasted);
         (run.steps_per_s, run.wire_up, run.wire_down) =
             (Some(summary.steps_per_s), summary.wire_bytes_up, summary.wire_bytes_down);
+        run.tables = summary.tables.iter().map(live_table).collect();
         for (client, accuracy) in run.clients.iter_mut().zip(&summary.launcher.client_accuracy) {
             client.accuracy = *accuracy;
         }
@@ -228,6 +232,10 @@ impl RunSnapshot {
     }
 }
 
+fn live_table(table: &TableStatus) -> LiveTable {
+    LiveTable { name: table.name.clone(), rows: table.rows, bytes: table.bytes }
+}
+
 /// The learning rate in the plan of a script, if it is only a placeholder.
 ///
 /// A script either sends its own learning rate with each push, or pushes updates that its local optimizer has already
@@ -243,7 +251,7 @@ fn saved_models(directory: &Path, plan: &Plan, evaluations: &[Evaluation]) -> Ve
     let describe = |model: model_history::ModelFile| {
         let evaluation = match model.position {
             Some(at) => evaluations.binary_search_by_key(&at, position).ok().map(|index| &evaluations[index]),
-            None if model.name == MODEL_FILE => evaluations.last(),
+            None if model.name != BEST_FILE => evaluations.last(),
             None => {
                 evaluations.iter().reduce(|best, other| if other.is_better_than(best) { other } else { best })
             }

@@ -28,7 +28,7 @@ pub(crate) struct ModelFile {
     pub(crate) position: Option<u64>,
 }
 
-/// The models of a run: the final one, the best one, and the history from latest to earliest.
+/// The models of a run: the final one with its tables, the best one, and the history from latest to earliest.
 pub(crate) fn list(directory: &Path) -> Vec<ModelFile> {
     let of_history = |entry: fs::DirEntry| {
         let name = entry.file_name().into_string().ok()?;
@@ -40,7 +40,8 @@ pub(crate) fn list(directory: &Path) -> Vec<ModelFile> {
         fs::read_dir(directory.join(MODELS)).into_iter().flatten().flatten().filter_map(of_history),
     );
     history.sort_by_key(|model| std::cmp::Reverse(model.position));
-    let last = [MODEL_FILE, BEST_FILE].map(|name| ModelFile {
+    let tables = windlass_checkpoint::tables_path(Path::new(MODEL_FILE)).display().to_string();
+    let last = [MODEL_FILE, &tables, BEST_FILE].map(|name| ModelFile {
         name: name.into(),
         path: directory.join(name),
         position: None,

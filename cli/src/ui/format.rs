@@ -1,7 +1,12 @@
 //! Formats numbers and timestamps for display. The number formats are shared with reports and the dashboard.
 
 use ::time::{Duration, UtcDateTime};
-pub(crate) use windlass_report::format::{bytes, counted, duration as time, grouped, percent};
+pub(crate) use windlass_report::format::{bytes, counted, duration as time, grouped, percent, table_name};
+
+/// Formats a rating or its error with four decimals, or in scientific notation if that would lose its digits.
+pub(crate) fn rating(value: f64) -> String {
+    if value != 0.0 && value.abs() < 0.01 { format!("{value:.3e}") } else { format!("{value:.4}") }
+}
 
 /// Formats microseconds since the Unix epoch as a date and time in UTC.
 pub(crate) fn timestamp(us: u64) -> String {

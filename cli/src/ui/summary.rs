@@ -1,11 +1,14 @@
 //! Formats the metrics of evaluations and of finished runs.
 
 use windlass_common::records::{Limit, Metrics, Summary};
+use windlass_common::wire::TableStatus;
 
-use super::format::{bytes, grouped, percent};
+use super::format::{bytes, counted, grouped, percent, rating, table_name};
 
 /// With more workers than this, idle time is shown as a range.
 const IDLE_LIST_MAX: usize = 16;
+/// With more embedding tables than this, only the largest are listed.
+const TABLE_LIST_MAX: usize = 32;
 
 /// The metrics of one evaluation, on one line.
 pub(crate) fn format_metrics(metrics: &Metrics) -> String {
@@ -34,7 +37,28 @@ pub(crate) fn overrun_warning(summary: &Summary) -> Option<String> {
 pub(crate) fn format_summary(summary: &Summary, is_validated: bool) -> String {
     let rows = [quality(summary, is_validated), work(summary), traffic(summary), efficiency(summary)];
     let row = |(label, value): (&str, Option<String>)| Some(format!("  {label:<22} {}\n", value?));
-    rows.into_iter().flatten().filter_map(row).collect()
+    rows.into_iter().flatten().filter_map(row).chain(table_lines(&summary.tables)).collect()
+}
+
+/// The total size of the embedding tables, and a line for each.
+fn table_lines(tables: &[TableStatus]) -> Vec<String> {
+    if tables.is_empty() {
+        return Vec::new();
+    }
+    let line = |label: String, tables: &[TableStatus]| {
+        let rows: u64 = tables.iter().map(|table| table.rows).sum();
+        let memory = bytes(tables.iter().map(|table| table.bytes as f64).sum());
+        format!("  {label:<22} {}, {memory}\n", counted(rows, "row"))
+    };
+    let mut listed = tables.to_vec();
+    if listed.len() > TABLE_LIST_MAX {
+        listed.sort_by_key(|table| std::cmp::Reverse(table.bytes));
+    }
+    let rest = listed.split_off(listed.len().min(TABLE_LIST_MAX));
+    let mut lines = vec![line("embedding tables".into(), tables)];
+    lines.extend(listed.into_iter().map(|table| line(format!("  {}", table_name(&table.name)), &[table])));
+    lines.extend((!rest.is_empty()).then(|| line(format!("  {} more", rest.len()), &rest)));
+    lines
 }
 
 /// Labels with their values. A row without a value is omitted.
@@ -42,6 +66,9 @@ type Rows = Vec<(&'static str, Option<String>)>;
 
 fn quality(summary: &Summary, is_validated: bool) -> Rows {
     let launcher = &summary.launcher;
+    if let Some(rmse) = launcher.test_rmse {
+        return vec![(if is_validated { "validation RMSE" } else { "test RMSE" }, Some(rating(rmse)))];
+    }
     let clients = launcher.client_accuracy_spread.map(|spread| {
         let [mean, worst, best] = [spread.mean, spread.worst_tenth, spread.best_tenth].map(percent);
         format!("mean {mean}, worst tenth {worst}, best tenth {best}, variance {:.5}", spread.variance)
@@ -177,6 +204,18 @@ mod tests {
         for label in ["per server", "late", "test loss", "overruns"] {
             assert!(!table.contains(label), "{label} is in\n{table}");
         }
+    }
+
+    #[test]
+    fn the_largest_embedding_tables_are_listed() {
+        let text =
+            format_summary(&Summary { tables: crate::testing::many_tables(), ..Summary::default() }, false);
+        for part in
+            ["embedding tables       32,640 rows, 32.6 MB", "(unnamed)            255 rows", "224 more"]
+        {
+            assert!(text.contains(part), "{part} is not in\n{text}");
+        }
+        assert!(!text.contains('\x1b') && text.lines().all(|line| line.chars().count() <= 80), "{text}");
     }
 
     #[test]

@@ -54,6 +54,9 @@ pub struct LiveRun {
     pub workers: Vec<LiveWorker>,
     /// Ordered by number.
     pub shards: Vec<LiveShard>,
+    /// The embedding tables, in the model's order.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub tables: Vec<LiveTable>,
     /// The newest federated rounds, in order.
     pub rounds: Vec<LiveRound>,
     /// The number of federated clients.
@@ -235,6 +238,17 @@ pub struct LiveShard {
     pub values: u64,
     /// Its slices of the model's first variables.
     pub slices: Vec<LiveSlice>,
+}
+
+/// An embedding table, summed over all shards.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub struct LiveTable {
+    /// Its name in the model, which may be empty.
+    pub name: String,
+    /// The number of its rows.
+    pub rows: u64,
+    /// Its memory on the servers, without standbys.
+    pub bytes: u64,
 }
 
 /// A part of a variable.

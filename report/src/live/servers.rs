@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::data::{LiveRun, LiveSlice};
 use super::markup::{Cell, Section, colour, filled, legend, table};
-use crate::format::{Unit, grouped, short};
+use crate::format::{Unit, grouped, short, table_name};
 use crate::html::axis::{Axis, Scale};
 use crate::html::canvas::{Anchor, Canvas, Drawing, Figure, axis_below, cell, text};
 use crate::html::cut;
@@ -27,6 +27,7 @@ pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
     let variables = Vec::from_iter(variables.into_values());
     vec![
         Section::new("shards", shards(run)),
+        Section::new("tables", embedding_tables(run)),
         Section::new("placement", placement(run, &variables)),
         Section::new("slices", slices(run, &variables)),
     ]
@@ -62,6 +63,18 @@ fn shards(run: &LiveRun) -> String {
     let note = "Held pushes wait for the other pushes of their step. Waiting pulls are blocked on other workers. Update \
                 time is the mean time a shard needs to process one push.";
     table("Shards", heads, rows, note)
+}
+
+fn embedding_tables(run: &LiveRun) -> String {
+    let rows = run.tables.iter().map(|table| {
+        [
+            Cell::text(&table_name(&table.name)),
+            Cell::text(&grouped(table.rows)),
+            Cell::bytes(Some(table.bytes)),
+        ]
+    });
+    let note = "Memory is summed over all shards. It includes optimizer state and indexes, but not standbys.";
+    table("Embedding tables", ["table", "rows", "memory"], rows, note)
 }
 
 fn size(variable: &Variable<'_>) -> u64 {

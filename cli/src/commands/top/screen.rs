@@ -7,7 +7,7 @@ use windlass_common::plan::{Goal, OWN_MODEL, Plan};
 use windlass_common::wire::{Blocked, Phase, ShardStatus, Status, Wait, WorkerState, WorkerStatus};
 
 use super::table::{Column, Line, Severity, table, truncate, wrap};
-use crate::ui::format::{bytes, counted, grouped, percent, time};
+use crate::ui::format::{bytes, counted, grouped, percent, table_name, time};
 use crate::ui::pace::Pace;
 use crate::ui::progress::latest_checkpoint;
 
@@ -25,8 +25,8 @@ pub(super) struct Size {
     pub(super) height: usize,
 }
 
-/// Renders the header, the workers, the blocked requests, the shards, and a footer with problems and advice. Rows
-/// that do not fit in `size` are summarized, and the footer is always shown.
+/// Renders the header, the workers, the blocked requests, the shards, the embedding tables, and a footer with problems
+/// and advice. Rows that do not fit in `size` are summarized, and the footer is always shown.
 pub(super) fn render(status: &Status, plan: &Plan, pace: &Pace, size: Size) -> Vec<Line> {
     let Size { width, height } = size;
     let mut lines = header(status, plan, pace, width);
@@ -34,7 +34,7 @@ pub(super) fn render(status: &Status, plan: &Plan, pace: &Pace, size: Size) -> V
     let workers = Section::workers(status, width);
     let waits = Section::blocked(status, width);
     let shards = Section::shards(status, width);
-    let mut sections = vec![workers, waits, shards];
+    let mut sections = vec![workers, waits, shards, Section::tables(status, width)];
     sections.retain(|s| s.total() > 0);
     let reserved = lines.len() + 1 + footer.len();
     // Each section has at least an empty line, a heading and a row.
@@ -265,6 +265,20 @@ impl Section {
         let mut lines = table(columns, &severities, width);
         let category = |s: &&ShardStatus| (if is_unhealthy(s) { "unhealthy" } else { "healthy" }).into();
         let categories = shards.iter().map(category).collect();
+        Self { heading: lines.remove(0), rows: lines, categories, hidden: Vec::new() }
+    }
+
+    /// One row per embedding table, largest first.
+    fn tables(status: &Status, width: usize) -> Self {
+        let mut tables = Vec::from_iter(&status.tables);
+        tables.sort_by_key(|t| std::cmp::Reverse(t.bytes));
+        let columns = vec![
+            Column::left("EMBEDDING TABLE", 0, tables.iter().map(|t| table_name(&t.name))),
+            Column::right("ROWS", 1, tables.iter().map(|t| grouped(t.rows))),
+            Column::right("MEMORY", 2, tables.iter().map(|t| bytes(t.bytes as f64))),
+        ];
+        let mut lines = table(columns, &vec![Severity::Normal; tables.len()], width);
+        let categories = vec!["smaller".into(); tables.len()];
         Self { heading: lines.remove(0), rows: lines, categories, hidden: Vec::new() }
     }
 

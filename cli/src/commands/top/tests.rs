@@ -265,3 +265,14 @@ fn the_outcome_replaces_the_last_status() {
     );
     assert_eq!((failed.membership, failed.phase), (MembershipVersion(1), Phase::Failed));
 }
+
+#[test]
+fn the_largest_embedding_tables_fit_on_the_screen() {
+    let status = Status { tables: crate::testing::many_tables(), shards: vec![shard(0)], ..status(2) };
+    let lines = render(&status, &plan(2), &Pace::default(), Size { width: 80, height: 24 });
+    let text = String::from_iter(lines.iter().map(|line| line.text.as_str()));
+    assert!(lines.len() <= 24 && !text.contains(char::is_control), "{lines:#?}");
+    for part in ["SHARD", "EMBEDDING TABLE", "(unnamed)", "255", " kB", "smaller"] {
+        assert!(text.contains(part), "{part} is not in {lines:#?}");
+    }
+}
