@@ -11,11 +11,15 @@ use super::values;
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Model and data")]
 pub(crate) struct DataFlags {
-    /// softmax, 2nn, cnn or mlp:SIZES [default: chosen to fit the data]
+    /// softmax, 2nn, cnn, mlp:SIZES or mf:FACTORS [default: chosen to fit the data]
     ///
     /// softmax is 784-10, 2nn is 784-200-200-10, and cnn has two convolutions. For other data, list the layer
     /// sizes from input features to classes, such as mlp:13-32-3. The default is 2nn for data with the
     /// shape of MNIST, and otherwise an mlp with one hidden layer.
+    ///
+    /// mf:20 is a recommender: matrix factorization with 20 factors, for a file of ratings. Its defaults are
+    /// --optimizer adagrad with --lr 0.15, --batch-size 256, at least 20 epochs, and a
+    /// --weight-decay that depends on the number of ratings per user and item.
     #[arg(long, value_name = "NAME")]
     pub(crate) model: Option<String>,
     /// CSV file or data directory [default: MNIST]
@@ -51,6 +55,24 @@ pub(crate) struct DataFlags {
     /// Hold out this many training examples and evaluate on them instead of the test set
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(crate) validation: u64,
+}
+
+/// The ratings of the built-in recommender.
+#[derive(Args, Clone, Debug)]
+#[command(next_help_heading = "Ratings")]
+pub(crate) struct RatingFlags {
+    /// Ratings file to evaluate mf on [default: a sixth of --data]
+    #[arg(long, value_name = "FILE")]
+    pub(crate) test_data: Option<PathBuf>,
+    /// Column with the user ids: a name, or a position from 1 [default: detected]
+    #[arg(long, value_name = "COLUMN")]
+    pub(crate) user_column: Option<String>,
+    /// Column with the item ids: a name, or a position from 1 [default: detected]
+    #[arg(long, value_name = "COLUMN")]
+    pub(crate) item_column: Option<String>,
+    /// Column with the ratings: a name, or a position from 1 [default: detected]
+    #[arg(long, value_name = "COLUMN")]
+    pub(crate) rating_column: Option<String>,
 }
 
 /// The model of a custom worker program.

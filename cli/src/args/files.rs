@@ -1,5 +1,6 @@
 //! Declares the flags of the commands that read or write models, checkpoints and identities.
 
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
@@ -30,9 +31,29 @@ pub(crate) struct PredictFlags {
     /// Directory of a finished run, or a model file in it
     #[arg(value_name = "RUN")]
     pub(crate) run: PathBuf,
-    /// CSV file with the columns that the model was trained on; labels are optional
+    /// CSV file with the columns that the model was trained on; labels and ratings are optional
     #[arg(long, value_name = "FILE")]
     pub(crate) data: PathBuf,
+}
+
+/// `windlass recommend`
+#[derive(Clone, Debug, Args)]
+pub(crate) struct RecommendFlags {
+    /// Directory of a finished run of --model mf, or a model file in it
+    #[arg(value_name = "RUN")]
+    pub(crate) run: PathBuf,
+    /// The user's id, as in the ratings file
+    #[arg(long, value_name = "ID", allow_hyphen_values = true)]
+    pub(crate) user: String,
+    /// Number of items to list
+    #[arg(long, value_name = "N", default_value = "10")]
+    pub(crate) top: NonZeroUsize,
+    /// Ratings that tell which items exist and which the user has rated [default: the run's data]
+    #[arg(long, value_name = "PATH")]
+    pub(crate) data: Option<PathBuf>,
+    /// Print the result as JSON
+    #[arg(long)]
+    pub(crate) json: bool,
 }
 
 /// `windlass identities`

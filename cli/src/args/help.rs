@@ -28,7 +28,7 @@ const SHORT_HELP: [(&str, &str); 7] = [
 ];
 
 /// The examples that end the help of each command.
-const EXAMPLES: [(&str, &str); 21] = [
+const EXAMPLES: [(&str, &str); 22] = [
     (
         "train",
         "windlass train --model cnn --epochs 2
@@ -93,7 +93,7 @@ const EXAMPLES: [(&str, &str); 21] = [
         "windlass plan --model cnn --servers 4 --out plan.toml
          windlass plan --table -- python train.py",
     ),
-    ("eval", "windlass eval runs/2nn-sync-1 --by-class"),
+    ("eval", "windlass eval runs/2nn-sync-1 --by-class"),("recommend", "windlass recommend runs/mf-20-sync-1 --user 42 --top 5"),
     (
         "identities",
         "windlass identities --out ids --servers 1 --workers 1
@@ -226,6 +226,7 @@ fn adapt(command: &str, flag: Arg) -> Arg {
         ),
         ("compare", "clients") => described(flag, "Number of clients [default: 100 with a federated mode]"),
         ("compare", "mode" | "staleness" | "backup" | "buffer" | "variables" | "examples") => flag.hide(true),
+        ("compare" | "flower" | "machine", "test_data" | "user_column" | "item_column" | "rating_column") => flag.hide(true),
         _ => flag,
     }
 }

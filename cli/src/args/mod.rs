@@ -21,7 +21,8 @@ pub(crate) use compare::{CompareFlags, ModeSetting, Paper, ReportFlags, Reproduc
 pub(crate) use data::{DecimalFlag, MissingFlag, ScaleFlag};
 pub(crate) use federated::{HostingFlag, StragglerWorkFlag, WeightingFlag};
 pub(crate) use files::{
-    CheckpointCommand, CheckpointFlags, EvalFlags, ExportFlags, IdentitiesFlags, PredictFlags, VerifyFlags,
+    CheckpointCommand, CheckpointFlags, EvalFlags, ExportFlags, IdentitiesFlags, PredictFlags,
+    RecommendFlags, VerifyFlags,
 };
 pub(crate) use given::Given;
 pub(crate) use mode::{ModeName, ModeSpec};
@@ -89,8 +90,10 @@ pub(crate) enum Command {
     Plan(Box<PlanFlags>),
     /// Evaluate a trained built-in model
     Eval(EvalFlags),
-    /// Predict a class and its probability for each row of a CSV file
+    /// Predict a class and its probability, or a rating, for each row of a CSV file
     Predict(PredictFlags),
+    /// List the items with the highest predicted ratings that a user has not rated
+    Recommend(RecommendFlags),
     /// Create the certificates and keys for processes that you start yourself
     Identities(IdentitiesFlags),
     /// Follow the progress of a run until it ends

@@ -9,7 +9,7 @@ use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{Every, StalenessScaling};
 use windlass_common::schedule::Shape;
 
-use super::data::{CustomModelFlags, DataFlags};
+use super::data::{CustomModelFlags, DataFlags, RatingFlags};
 use super::federated::{EmulationFlags, FederatedFlags};
 use super::mode::ModeName;
 use super::values::{self, LearningRate, OrInf};
@@ -25,6 +25,8 @@ pub(crate) struct TrainingFlags {
     pub(crate) command: Vec<OsString>,
     #[command(flatten)]
     pub(crate) data: DataFlags,
+    #[command(flatten)]
+    pub(crate) ratings: RatingFlags,
     #[command(flatten)]
     pub(crate) mode: ModeFlags,
     #[command(flatten)]

@@ -21,7 +21,7 @@ pub(super) fn run(flags: &SourceFlags, given: Given) -> Outcome<()> {
     let config = RunConfig::new(flags, given)?;
     let unsupported = || {
         Failure::usage("`bench machine` cannot measure a limit for these settings")
-            .with_hint("use a built-in model, a mode that pushes gradients, and no emulation")
+            .with_hint("use a built-in classifier, a mode that pushes gradients, and no emulation")
     };
     if config.workload.script().is_some() {
         return Err(unsupported());

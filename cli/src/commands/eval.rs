@@ -1,26 +1,34 @@
 //! Implements `windlass eval`, which evaluates a trained model on test data.
 
 use windlass_common::exit::Exit;
-use windlass_common::plan::Plan;
+use windlass_common::plan::{Plan, RatingSchema};
+use windlass_worker::data::ratings::{RatingData, RatingFiles, Ratings};
 use windlass_worker::models::Score;
 
 use crate::args::EvalFlags;
-use crate::error::{OrExit, Outcome};
+use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::dataset;
+use crate::evaluation::recommender::Recommender;
 use crate::evaluation::scorer::{self, Scorer};
 use crate::run_dir::model_file;
-use crate::ui::format::percent;
+use crate::ui::format::{counted, grouped, percent, rating};
 
-/// Evaluates a run's model and prints its accuracy and loss.
+const OTHER_DATA: &str = "note: the model is evaluated on the given data, not on the run's own test set";
+
+/// Evaluates a run's model and prints its accuracy and loss, or its RMSE.
 ///
 /// # Errors
 /// If the directory holds no finished run, its model does not match its plan, or the data is missing.
 pub(crate) fn run(flags: &EvalFlags) -> Outcome<()> {
-    let (plan, parameters) = model_file::load_built_in(&flags.run)?;
+    let (plan, file) = model_file::find_built_in(&flags.run)?;
+    if let Some(schema) = plan.ratings() {
+        return evaluate_recommender(flags, &plan, schema, &Recommender::load(&file, &plan, schema.scale)?);
+    }
+    let parameters = model_file::load(&file, &plan)?;
     let (scorer, same_data) = dataset::of_plan_on_any(&plan, flags.data.as_deref())?;
     // The plan has no fingerprint if each worker loaded its own data.
     if !same_data && !plan.data.fingerprint.is_empty() {
-        crate::ui::remark("note: the model is evaluated on the given data, not on the run's own test set");
+        crate::ui::remark(OTHER_DATA);
     }
     let score = scorer.score(&parameters, scorer::all_cores()).or_exit(Exit::System)?;
     let classes = if flags.by_class { by_class(&plan, &scorer, &parameters)? } else { Vec::new() };
@@ -61,4 +69,49 @@ fn by_class(plan: &Plan, scorer: &Scorer, parameters: &[f32]) -> Outcome<Vec<(St
     let name =
         |class: usize| plan.data.schema.classes.get(class).cloned().unwrap_or_else(|| class.to_string());
     Ok(scores.into_iter().enumerate().map(|(class, score)| (name(class), score)).collect())
+}
+
+fn evaluate_recommender(
+    flags: &EvalFlags,
+    plan: &Plan,
+    schema: &RatingSchema,
+    model: &Recommender,
+) -> Outcome<()> {
+    if flags.by_class {
+        return Err(Failure::usage("`--by-class` requires a classifier").with_hint("remove the flag"));
+    }
+    let path = dataset::locate(plan, flags.data.as_deref())?;
+    let test = match flags.data {
+        None => RatingData::load(plan, schema, path).and_then(|data| data.test.load(&schema.columns)),
+        Some(_) if path.is_dir() => {
+            RatingFiles::part(path, "test").and_then(|file| Ratings::read(&file, &schema.columns))
+        }
+        Some(_) => Ratings::read(path, &schema.columns),
+    };
+    let test = test.or_exit(Exit::Input)?;
+    if flags.data.is_some() {
+        crate::ui::remark(OTHER_DATA);
+    }
+    let (loss, count) = (model.squared_error(&test), test.values.len() as u64);
+    let unknown =
+        test.users.iter().zip(&test.items).filter(|&(&user, &item)| !model.knows(user, item)).count();
+    if flags.json {
+        let result = serde_json::json!({
+            "name": plan.name,
+            "model": plan.model.name,
+            "mode": plan.mode.to_string(),
+            "examples": count,
+            "examples_unknown": unknown,
+            "test_rmse": loss.sqrt(),
+            "test_loss": loss,
+            "same_data": flags.data.is_none(),
+        });
+        return crate::ui::print(&format!("{result:#}\n"));
+    }
+    crate::ui::print(&format!(
+        "test RMSE {} ({}, {} with an unknown user or item)\n",
+        rating(loss.sqrt()),
+        counted(count, "rating"),
+        grouped(unknown as u64)
+    ))
 }

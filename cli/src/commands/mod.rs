@@ -13,6 +13,7 @@ mod join;
 mod members;
 mod plan;
 mod predict;
+mod recommend;
 mod report;
 mod reproduce;
 mod serve;
@@ -51,6 +52,7 @@ pub(crate) fn run(command: Command, given: Given, started: SystemTime) -> Outcom
         Command::Plan(flags) => on_runtime(plan::run(&flags, given)),
         Command::Eval(flags) => eval::run(&flags),
         Command::Predict(flags) => predict::run(&flags),
+        Command::Recommend(flags) => recommend::run(&flags),
         Command::Identities(flags) => identities::run(&flags),
         Command::Watch(flags) => on_runtime(watch::run(flags)),
         Command::Checkpoint(flags) => on_runtime(checkpoint::run(flags)),

@@ -32,7 +32,7 @@ pub(super) async fn run(flags: &PlanFlags, given: Given) -> Outcome<()> {
         }
         None => None,
     };
-    let Planned { mut plan, scorer } = config.plan(&name, model_spec.as_ref())?;
+    let Planned { mut plan, scorer, ratings } = config.plan(&name, model_spec.as_ref())?;
     // With private data, means and deviations must be pooled over the workers. A fixed divisor need not be.
     let has_means = |scale: &Scale| scale.means.iter().any(|&mean| mean != 0.0);
     plan.data.schema.to_be_pooled =
@@ -53,7 +53,11 @@ pub(super) async fn run(flags: &PlanFlags, given: Given) -> Outcome<()> {
         );
     }
     let data = scorer.as_ref().map(|scorer| (scorer.train().bytes(), scorer.test().bytes()));
+    let data = data.or(ratings.map(|ratings| ratings.bytes()));
     let _ = writeln!(table, "\n{}", Memory::of(&plan, model_spec.as_ref(), data.unwrap_or_default())?);
+    if plan.has_tables() {
+        table += "the rows of embedding tables are spread over all shards, and are not included in these numbers\n";
+    }
     if flags.table {
         return crate::ui::print(&table);
     }

@@ -1,24 +1,32 @@
-//! Implements `windlass predict`, which classifies the rows of a CSV file with a trained model.
+//! Implements `windlass predict`, which applies a trained model to the rows of a CSV file.
 
 use windlass_common::exit::Exit;
+use windlass_common::plan::RatingColumns;
 use windlass_report::csv_row;
+use windlass_worker::data::ratings::{RatingReader, key_of};
 use windlass_worker::data::{self, Gathered};
 use windlass_worker::models::by_name;
 
 use crate::args::PredictFlags;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::dataset;
+use crate::evaluation::recommender::Recommender;
 use crate::run_dir::model_file;
+use crate::ui::format::{counted, rating};
 
 /// The number of rows that are classified and written at once.
 const BATCH_SIZE: u32 = 1000;
 
-/// Prints the predicted class and its probability for each row, as CSV.
+/// Prints the predicted class and its probability, or the predicted rating, for each row, as CSV.
 ///
 /// # Errors
 /// If the directory holds no finished run, or the file lacks a column that the model was trained on.
 pub(crate) fn run(flags: &PredictFlags) -> Outcome<()> {
-    let (plan, parameters) = model_file::load_built_in(&flags.run)?;
+    let (plan, file) = model_file::find_built_in(&flags.run)?;
+    if let Some(schema) = plan.ratings() {
+        return predict_ratings(flags, &schema.columns, &Recommender::load(&file, &plan, schema.scale)?);
+    }
+    let parameters = model_file::load(&file, &plan)?;
     let classes = &plan.data.schema.classes;
     if plan.data.schema.features.is_empty() {
         let message =
@@ -45,4 +53,22 @@ pub(crate) fn run(flags: &PredictFlags) -> Outcome<()> {
         crate::ui::print(&text)?;
     }
     Ok(())
+}
+
+fn predict_ratings(flags: &PredictFlags, columns: &RatingColumns, model: &Recommender) -> Outcome<()> {
+    let mut reader = RatingReader::open_pairs(&flags.data, columns).or_exit(Exit::Input)?;
+    // Nothing is printed before the whole file is known to be valid.
+    let (mut text, mut unknown) = (csv_row(&["user", "item", "rating"]), 0_u64);
+    while let Some(row) = reader.next_row().or_exit(Exit::Input)? {
+        let (user, item) = (key_of(&row.user), key_of(&row.item));
+        unknown += u64::from(!model.knows(user, item));
+        text += &csv_row(&[row.user, row.item, rating(model.predict(user, item)).into()]);
+    }
+    if unknown > 0 {
+        crate::ui::remark(&format!(
+            "note: in {}, the user or the item is unknown, so only biases are used",
+            counted(unknown, "row")
+        ));
+    }
+    crate::ui::print(&text)
 }

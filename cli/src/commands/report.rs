@@ -28,6 +28,13 @@ pub(super) fn run(flags: ReportFlags) -> Outcome<()> {
     }
     let sweep =
         flags.vary.as_deref().map(|flag| sweep(flag.trim_start_matches("--"), &records)).transpose()?;
+    let has_ratings = records.iter().any(|(_, record)| record.plan.ratings().is_some());
+    if has_ratings && (flags.target.is_some() || flags.data.is_some()) {
+        return Err(Failure::usage("`--target` and `--data` cannot be used with runs of `--model mf`")
+            .with_hint(
+                "remove them; the report compares the recorded test loss, which is the squared RMSE",
+            ));
+    }
     let has_script = records.iter().any(|(_, record)| !is_built_in(&record.plan.model.name));
     let rows = rows(records, sweep.as_ref());
     let warnings = Vec::from_iter((has_script && rows.len() > 1).then(|| UNCHECKED_SCRIPT.to_owned()));

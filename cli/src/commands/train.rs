@@ -131,6 +131,7 @@ fn next_steps(plan: &Plan, directory: &Path, summary: &Summary, repeat: Option<S
         ("Run directory:", Some(run.clone())),
         ("Best model:", best_model(directory, summary)),
         ("Evaluate:", is_built_in(&plan.model.name).then(|| format!("windlass eval {run}"))),
+        ("Recommend:", plan.ratings().map(|_| format!("windlass recommend {run} --user ID"))),
         ("Repeat:", repeat),
         ("Peak throughput:", lacks_limit.then(|| format!("windlass bench machine --plan {plan_file}"))),
     ];

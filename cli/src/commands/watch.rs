@@ -1,16 +1,19 @@
 //! Implements `windlass watch`, which shows the progress of a run that was started elsewhere.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use windlass_common::exit::Exit;
+use windlass_common::plan::Plan;
 use windlass_common::wire::Stop;
 use windlass_worker::observer::{Observer, Seen};
 
 use crate::args::WatchFlags;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::evaluation::dataset;
-use crate::evaluation::evaluator::{EvalEvent, EvalTiming, Evaluator};
+use crate::evaluation::evaluator::{EvalBackend, EvalEvent, EvalTiming, Evaluator};
+use crate::evaluation::ratings::RatingScorer;
 use crate::launcher::signals::Interrupts;
 use crate::run_dir::discovery::RunAddress;
 use crate::run_dir::metrics::MetricsWriter;
@@ -48,10 +51,10 @@ async fn watch(flags: &WatchFlags, address: &RunAddress) -> Outcome<()> {
     progress.set_plan(&plan);
     let mut evaluator = if flags.data.is_some() || flags.record.is_some() {
         let (loader_plan, data) = (plan.clone(), flags.data.clone());
-        let loading = tokio::task::spawn_blocking(move || dataset::of_plan(&loader_plan, data.as_deref()));
-        let scorer = loading.await.or_fail(Exit::System, "could not load the data")??;
+        let loading = tokio::task::spawn_blocking(move || load_backend(&loader_plan, data.as_deref()));
+        let backend = loading.await.or_fail(Exit::System, "could not load the data")??;
         let timing = if flags.record.is_some() { EvalTiming::Complete } else { EvalTiming::Live };
-        Some(Evaluator::start(Arc::new(scorer), plan.clone(), reader, 0, timing)?)
+        Some(Evaluator::start(backend, plan.clone(), reader, 0, timing)?)
     } else {
         // Servers would wait for this observer to fetch its snapshots.
         drop(reader);
@@ -92,6 +95,13 @@ async fn watch(flags: &WatchFlags, address: &RunAddress) -> Outcome<()> {
             Err(Failure::new(Exit::Run, format!("run {} failed: {reason}", plan.name)))
         }
     }
+}
+
+fn load_backend(plan: &Plan, data: Option<&Path>) -> Outcome<Arc<dyn EvalBackend>> {
+    Ok(match plan.ratings() {
+        Some(schema) => Arc::new(RatingScorer::of_plan(plan, schema, data)?),
+        None => Arc::new(dataset::of_plan(plan, data)?),
+    })
 }
 
 /// The next evaluation result. Never resolves if there is no evaluator.

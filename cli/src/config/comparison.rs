@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 use windlass_common::plan::{LocalWork, Partition, Plan};
 use windlass_report::format::short;
+use windlass_worker::models::MatrixFactorization;
 
 use super::budget::{Budget, EvaluateEvery, examples_in_epochs, examples_per_update};
 use super::data::Planned;
@@ -72,6 +73,14 @@ impl Conditions {
             if value != DEFAULT {
                 shared.set(flag, value);
             }
+        }
+        if shared.value("model").is_some_and(MatrixFactorization::is_named) {
+            return Err(Failure::usage(
+                "`compare` does not support `--model mf`, because its tuning and baselines need an accuracy",
+            )
+            .with_hint(
+                "run `windlass train` in each mode, and pass the run directories to `windlass report`",
+            ));
         }
         let mut this =
             Self { workload, modes, shared, own: flags.set.clone(), validation: None, budget: None };
@@ -260,6 +269,7 @@ impl Conditions {
             mode: if is_diloco { ModeName::Sync } else { mode.name },
             is_script: self.workload.script().is_some(),
             has_custom_model: self.workload.has_custom_model(),
+            is_recommender: false,
             has_interval: is_diloco,
         }
     }

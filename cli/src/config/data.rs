@@ -15,10 +15,11 @@ use windlass_worker::models::by_name;
 use super::model_spec::ModelSpec;
 use super::run_config::{RunConfig, Workload, data_source};
 use super::settings::default_shards_per_server;
-use super::{columns, federated, model_choice};
+use super::{columns, federated, model_choice, recommender};
 use crate::args::ScaleFlag;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::dataset::{self, is_built_in};
+use crate::evaluation::ratings::RatingScorer;
 use crate::evaluation::scorer::Scorer;
 use crate::run_dir::{MODEL_FILE, PLAN_FILE, model_file, read_plan};
 use crate::ui::{remark_once, shell};
@@ -27,8 +28,10 @@ use crate::ui::{remark_once, shell};
 #[derive(Clone, Debug)]
 pub(crate) struct Planned {
     pub(crate) plan: Plan,
-    /// The loaded data, if the model is built in.
+    /// The loaded data, if the model is a built-in classifier.
     pub(crate) scorer: Option<Arc<Scorer>>,
+    /// The loaded ratings, if the model is the built-in recommender.
+    pub(crate) ratings: Option<Arc<RatingScorer>>,
 }
 
 impl RunConfig {
@@ -48,13 +51,20 @@ impl RunConfig {
             self.check_declaration(script, &plan)?;
         }
         // A script with a strategy reads the file itself, and it may have tensors of any type.
-        if plan.training.share.is_none() {
+        if plan.training.share.is_none() && plan.ratings().is_none() {
             self.adopt_initial_model(&mut plan)?;
         }
         let custom =
             if let Workload::Executable { model, .. } = &self.workload { model.as_deref() } else { script };
+        let ratings = plan
+            .ratings()
+            .cloned()
+            .map(|schema| self.add_ratings(&mut plan, schema))
+            .transpose()?
+            .map(Arc::new);
         let scorer = match custom {
             Some(model) => self.add_custom_model(&mut plan, model).map(|()| None)?,
+            None if ratings.is_some() => None,
             None => Some(Arc::new(self.add_built_in_model(&mut plan)?)),
         };
         plan.cluster.servers = self.servers_for(&plan.model.variables);
@@ -73,13 +83,21 @@ impl RunConfig {
             self.note_few_steps(&plan);
             self.note_pixel_scaling(&plan);
         }
-        Ok(Planned { plan, scorer })
+        Ok(Planned { plan, scorer, ratings })
     }
 
     /// Loads the data of an existing plan, from `--data` if that is given.
     pub(super) fn with_data_of(&self, mut plan: Plan) -> Outcome<Planned> {
         let path = self.settings.data.path.as_deref();
+        let ratings = match plan.ratings() {
+            Some(schema) => {
+                recommender::check_partitions(&plan)?;
+                Some(Arc::new(RatingScorer::of_plan(&plan, schema, path)?))
+            }
+            None => None,
+        };
         let scorer = match &self.workload {
+            _ if ratings.is_some() => None,
             _ if is_built_in(&plan.model.name) => Some(Arc::new(dataset::of_plan(&plan, path)?)),
             Workload::BuiltIn => {
                 return Err(needs_its_workload(&plan).with_hint(
@@ -91,7 +109,7 @@ impl RunConfig {
         if let Some(path) = self.data_path()? {
             plan.data.path = path;
         }
-        Ok(Planned { plan, scorer })
+        Ok(Planned { plan, scorer, ratings })
     }
 
     /// The path of `--data` as a plan stores it.
@@ -127,7 +145,7 @@ impl RunConfig {
     }
 
     /// The built-in model of `--model`, or else of the run that `--init-from` names.
-    fn requested_model(&self) -> Outcome<Option<String>> {
+    pub(super) fn requested_model(&self) -> Outcome<Option<String>> {
         match (
             &self.settings.data.model,
             self.initial_model_file()?.map(|file| file.with_file_name(PLAN_FILE)),
@@ -187,7 +205,7 @@ impl RunConfig {
         let model =
             by_name(requested.as_ref().unwrap_or(&plan.model.name)).or_fail(Exit::Usage, "--model")?;
         let path = data_source(&self.settings);
-        let mut loaded = columns::load(plan, &path)?;
+        let mut loaded = columns::load(plan, &path).inspect_err(|_| recommender::note_if_ratings(&path))?;
         let is_private = plan.clients.partition == Partition::Own;
         if is_private && plan.data.schema.classes.is_empty() {
             loaded = loaded.with_classes_to(model.input().classes).or_exit(Exit::Input)?;
@@ -234,6 +252,7 @@ impl RunConfig {
         self.settings.optimization.evaluate_every.unwrap_or(match plan.goal() {
             _ if !needs_snapshots => EVALUATE_NEVER,
             Goal::Rounds(_) => 1,
+            Goal::Examples(_) if plan.ratings().is_some() => recommender::evaluation_interval(plan),
             Goal::Examples(_) if script.is_some_and(|script| script.examples == 0) => EVALUATE_AT_ENDS,
             Goal::Examples(_) => (plan.data.train_examples / self.evaluations_per_epoch).max(1),
         })
@@ -273,7 +292,7 @@ fn schema(plan: &Plan, loaded: &data::Data) -> Schema {
     schema
 }
 
-fn utf8(path: &Path) -> Outcome<String> {
+pub(super) fn utf8(path: &Path) -> Outcome<String> {
     let text = path.to_str().map(str::to_owned);
     text.ok_or_else(|| Failure::usage(format!("the data path {} is not valid UTF-8", path.display())))
 }

@@ -12,6 +12,7 @@ mod model_spec;
 mod notes;
 mod plan;
 mod process_group;
+mod recommender;
 mod resume;
 mod rules;
 mod run_config;

@@ -12,14 +12,14 @@ use super::model_choice::DEFAULT_MODEL;
 use super::model_spec::ModelSpec;
 use super::run_config::RunConfig;
 use super::settings::BATCH_SIZE;
-use super::{federated, rules};
+use super::{federated, recommender, rules};
 use crate::args::{MembershipFlag, ModeName, OrInf};
 use crate::error::{Failure, OrExit, Outcome};
 
 /// The default staleness bound of ssp.
 const STALENESS: u64 = 4;
 /// The default learning rate grows with the number of gradients per step, up to this factor.
-const LR_FACTOR_MAX: u32 = 4;
+pub(super) const LR_FACTOR_MAX: u32 = 4;
 /// The default number of epochs.
 const EPOCHS: f64 = 8.0;
 
@@ -133,7 +133,7 @@ impl RunConfig {
         let built_in = settings.data.model.as_deref().unwrap_or(DEFAULT_MODEL);
         let model_name = if self.workload.has_custom_model() { OWN_MODEL } else { built_in };
         let model = Model::new(model_name, ModelSpec::placeholder().variables);
-        Ok(Plan {
+        let mut plan = Plan {
             format: FORMAT,
             name: name.to_owned(),
             seed: flags.seed,
@@ -158,7 +158,11 @@ impl RunConfig {
                 schema: self.schema(),
             },
             model,
-        })
+        };
+        if let Some(name) = self.recommender() {
+            self.draft_recommender(&name, &mut plan)?;
+        }
+        Ok(plan)
     }
 
     fn cluster(&self, servers: u32) -> Cluster {
@@ -208,6 +212,7 @@ impl RunConfig {
 pub(crate) fn lower_lr_flag(plan: &Plan) -> String {
     let (flag, lr, default) = match plan.mode.local() {
         Some(local) => ("--local-lr", local.rate, LocalWork::default().rate),
+        None if plan.ratings().is_some() => ("--lr", plan.schedule.rate, recommender::default_lr(plan)),
         None => ("--lr", plan.schedule.rate, default_lr(&plan.optimizer, &plan.mode, plan.cluster.workers)),
     };
     let lower = (lr / 10.0).min(default);

@@ -32,6 +32,7 @@ impl RunConfig {
         self.change_schedule(&mut plan)?;
         self.change_operations(&mut plan);
         self.change_workers(&mut plan)?;
+        self.change_test_data(&mut plan)?;
         if plan.is_process_group() {
             self.apply_process_group_defaults(&mut plan);
             process_group::check(&plan)?;
@@ -99,6 +100,17 @@ impl RunConfig {
             }
         }
         self.check_length()
+    }
+
+    /// Applies the new location of a test file. Adding one would change which ratings are trained on.
+    fn change_test_data(&self, plan: &mut Plan) -> Outcome<()> {
+        let Some(path) = self.test_path()? else { return Ok(()) };
+        let Some(stored) = plan.data.schema.ratings.as_mut().and_then(|ratings| ratings.test_path.as_mut())
+        else {
+            return Err(fixed_setting(plan, "it started without `--test-data`"));
+        };
+        *stored = path;
+        Ok(())
     }
 
     /// Applies the learning rates and the length of the run.

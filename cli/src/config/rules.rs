@@ -10,7 +10,7 @@ use crate::error::{Failure, Outcome};
 
 use ModeName::{Async, Batchsync, Fedasync, Fedavg as FedavgMode, Fedbuff, Softsync, Ssp, Sync};
 use OnResume::{Changes, Keeps, Rejected};
-use Workloads::{All, Custom, NoScript, ServerOptimizer};
+use Workloads::{All, Custom, NoScript, Recommender, ServerOptimizer};
 
 /// One row of the table.
 pub(super) struct Rule {
@@ -22,6 +22,8 @@ pub(super) struct Rule {
     pub(super) on_resume: OnResume,
     /// A value that asks for nothing, and is therefore accepted in every mode.
     neutral: Option<&'static str>,
+    /// Whether the built-in recommender supports the flag.
+    supports_ratings: bool,
 }
 
 /// The workloads that a flag applies to.
@@ -35,6 +37,8 @@ enum Workloads {
     ServerOptimizer,
     /// Scripts and worker programs with a model of their own.
     Custom,
+    /// The built-in recommender.
+    Recommender,
 }
 
 /// What a flag means for a run that resumes.
@@ -64,7 +68,7 @@ pub(super) const RULES: &[Rule] = &[
     rule("name",               All,             ANY,       Rejected),
     rule("run-dir",            All,             ANY,       Rejected),
     rule("init-from",          All,             ANY,       Rejected),
-    rule("worker-program",     NoScript,        ANY,       Changes),
+    rule("worker-program",     NoScript,        ANY,       Changes).not_for_ratings(),
     rule("checkpoint-every",   All,             ANY,       Changes),
     rule("keep",               All,             ANY,       Changes),
     rule("log",                All,             ANY,       Changes),
@@ -79,24 +83,28 @@ pub(super) const RULES: &[Rule] = &[
     rule("in-flight",          All,             IMMEDIATE, Keeps(|c, p| c.settings.mode.in_flight.unwrap_or(1) == p.training.interval.map_or(p.mode.in_flight(), |i| i.in_flight))),
 
     rule("model",              NoScript,        ANY,       Keeps(same_model)),
-    rule("variable",           NoScript,        ANY,       Keeps(|c, p| c.settings.custom.variables.is_empty() || c.settings.custom.variables == p.model.variables)),
-    rule("examples",           NoScript,        ANY,       Keeps(|c, p| c.settings.custom.examples.is_none_or(|n| n == p.data.train_examples))),
+    rule("variable",           NoScript,        ANY,       Keeps(|c, p| c.settings.custom.variables.is_empty() || c.settings.custom.variables == p.model.variables)).not_for_ratings(),
+    rule("examples",           NoScript,        ANY,       Keeps(|c, p| c.settings.custom.examples.is_none_or(|n| n == p.data.train_examples))).not_for_ratings(),
     rule("data",               NoScript,        ANY,       Changes),
-    rule("label-column",       NoScript,        ANY,       Keeps(|c, p| c.settings.data.label_column == p.data.label_column)),
-    rule("drop-column",        NoScript,        ANY,       Keeps(|c, p| c.settings.data.drop_column == p.data.schema.dropped)),
+    rule("label-column",       NoScript,        ANY,       Keeps(|c, p| c.settings.data.label_column == p.data.label_column)).not_for_ratings(),
+    rule("drop-column",        NoScript,        ANY,       Keeps(|c, p| c.settings.data.drop_column == p.data.schema.dropped)).not_for_ratings(),
     // The scale depends on the data, so it is compared once they are loaded.
-    rule("scale",              NoScript,        ANY,       Keeps(|_, _| true)),
-    rule("missing",            NoScript,        ANY,       Keeps(|c, p| c.schema().missing.is_some() == p.data.schema.missing.is_some())),
-    rule("decimal",            NoScript,        ANY,       Keeps(|c, p| c.schema().decimal == p.data.schema.decimal)),
-    rule("categories",         NoScript,        ANY,       Keeps(|c, p| c.agrees_with_categories(&p.data.schema.categories))),
-    rule("classes",            All,             ANY,       Keeps(|c, p| c.settings.data.classes.is_empty() || c.settings.data.classes == p.data.schema.classes)),
+    rule("scale",              NoScript,        ANY,       Keeps(|_, _| true)).not_for_ratings(),
+    rule("missing",            NoScript,        ANY,       Keeps(|c, p| c.schema().missing.is_some() == p.data.schema.missing.is_some())).not_for_ratings(),
+    rule("decimal",            NoScript,        ANY,       Keeps(|c, p| c.schema().decimal == p.data.schema.decimal)).not_for_ratings(),
+    rule("categories",         NoScript,        ANY,       Keeps(|c, p| c.agrees_with_categories(&p.data.schema.categories))).not_for_ratings(),
+    rule("classes",            All,             ANY,       Keeps(|c, p| c.settings.data.classes.is_empty() || c.settings.data.classes == p.data.schema.classes)).not_for_ratings(),
     rule("validation",         NoScript,        ANY,       Keeps(|c, p| p.model.name == OWN_MODEL || c.settings.data.validation == p.data.validation)),
+    rule("test-data",          Recommender,     ANY,       Changes),
+    rule("user-column",        Recommender,     ANY,       Keeps(|c, p| p.ratings().is_some_and(|r| c.settings.ratings.user_column == r.columns.user))),
+    rule("item-column",        Recommender,     ANY,       Keeps(|c, p| p.ratings().is_some_and(|r| c.settings.ratings.item_column == r.columns.item))),
+    rule("rating-column",      Recommender,     ANY,       Keeps(|c, p| p.ratings().is_some_and(|r| c.settings.ratings.rating_column == r.columns.rating))),
 
     rule("workers",            All,             ANY,       Changes),
     rule("servers",            All,             ANY,       Changes),
     rule("shards-per-server",  All,             ANY,       Changes),
     rule("replicas",           All,             ANY,       Changes),
-    rule("compute-threads",    NoScript,        ANY,       Keeps(|c, p| c.settings.cluster.compute_threads == p.training.compute_threads)),
+    rule("compute-threads",    NoScript,        ANY,       Keeps(|c, p| c.settings.cluster.compute_threads == p.training.compute_threads)).not_for_ratings(),
     rule("membership",         All,             ANY,       Keeps(|c, p| p.is_process_group() && is_left_to_script(c, "membership") || (c.settings.cluster.membership == MembershipFlag::Fixed) == (p.cluster.membership == Membership::Fixed))),
     rule("workers-max",        All,             ANY,       Keeps(|c, p| c.settings.cluster.workers_max.is_none_or(|workers_max| p.cluster.membership == Membership::Elastic { workers_max }))),
     rule("join-timeout",       All,             ANY,       Changes),
@@ -115,12 +123,12 @@ pub(super) const RULES: &[Rule] = &[
     rule("evaluate-every",     All,             ANY,       Keeps(|c, p| c.settings.optimization.evaluate_every.is_none_or(|n| n == p.training.evaluate_every))),
     rule("push-codec",         All,             ANY,       Keeps(|c, p| c.settings.compression.push_codec == p.codecs.push)),
     rule("pull-codec",         All,             ANY,       Keeps(|c, p| c.settings.compression.pull_codec == p.codecs.pull)),
-    rule("no-overlap",         All,             ANY,       Changes),
+    rule("no-overlap",         All,             ANY,       Changes).not_for_ratings(),
 
-    rule("clients",            NoScript,        ANY,       Keeps(|c, p| c.settings.federated.clients.is_none_or(|n| n == p.clients.count))),
-    rule("partition",          All,             ANY,       Keeps(|c, p| c.settings.federated.partition == p.clients.partition)),
-    rule("client-holdout",     NoScript,        ANY,       Keeps(|c, p| c.settings.federated.client_holdout == p.clients.held_out)),
-    rule("feature-noise",      NoScript,        ANY,       Keeps(|c, p| c.settings.federated.feature_noise == p.clients.feature_noise)),
+    rule("clients",            NoScript,        ANY,       Keeps(|c, p| c.settings.federated.clients.is_none_or(|n| n == p.clients.count))).not_for_ratings(),
+    rule("partition",          All,             ANY,       Keeps(|c, p| c.settings.federated.partition == p.clients.partition)).not_for_ratings(),
+    rule("client-holdout",     NoScript,        ANY,       Keeps(|c, p| c.settings.federated.client_holdout == p.clients.held_out)).not_for_ratings(),
+    rule("feature-noise",      NoScript,        ANY,       Keeps(|c, p| c.settings.federated.feature_noise == p.clients.feature_noise)).not_for_ratings(),
     rule("rounds",             NoScript,        ROUNDS,    Changes),
     rule("fraction",           All,             ROUNDS,    Keeps(|c, p| c.settings.federated.fraction.is_none_or(|f| rounds(p, |r| r.cohort == cohort_of(f, initial_clients(c, p)))))),
     rule("cohort",             All,             ROUNDS,    Keeps(|c, p| c.settings.federated.cohort.is_none_or(|n| rounds(p, |r| r.cohort == n)))),
@@ -157,7 +165,7 @@ const fn rule(
     modes: &'static [ModeName],
     on_resume: OnResume,
 ) -> Rule {
-    Rule { flag, workloads, modes, on_resume, neutral: None }
+    Rule { flag, workloads, modes, on_resume, neutral: None, supports_ratings: true }
 }
 
 /// The properties of a run that decide which flags apply to it.
@@ -166,6 +174,7 @@ pub(super) struct Scope {
     pub(super) mode: ModeName,
     pub(super) is_script: bool,
     pub(super) has_custom_model: bool,
+    pub(super) is_recommender: bool,
     /// Whether workers take local steps between synchronizations.
     pub(super) has_interval: bool,
 }
@@ -177,6 +186,10 @@ impl Scope {
             mode: config.settings.mode.name,
             is_script: config.workload.script().is_some(),
             has_custom_model: config.workload.has_custom_model(),
+            is_recommender: config
+                .stored_plan
+                .as_ref()
+                .map_or_else(|| config.recommender().is_some(), |plan| plan.ratings().is_some()),
             has_interval: config.settings.mode.sync_every.is_some(),
         }
     }
@@ -186,6 +199,7 @@ impl Scope {
         Self {
             mode: ModeName::of(&plan.mode),
             has_custom_model: plan.model.name == OWN_MODEL,
+            is_recommender: plan.ratings().is_some(),
             has_interval: plan.training.interval.is_some(),
             ..Self::of(config)
         }
@@ -195,6 +209,10 @@ impl Scope {
 impl Rule {
     const fn neutral(self, value: &'static str) -> Self {
         Self { neutral: Some(value), ..self }
+    }
+
+    const fn not_for_ratings(self) -> Self {
+        Self { supports_ratings: false, ..self }
     }
 
     /// Checks that the flag applies to a run of this scope. `value` is what the user typed for it.
@@ -223,6 +241,9 @@ impl Rule {
                 "set it on the script's optimizer; the flag only sets the outer optimizer of `--mode diloco`, \
                  `--sync-every` and the federated modes",
             )),
+            Recommender if !scope.is_recommender => Err(Failure::usage(format!("`--{}` requires `--model mf:FACTORS`", self.flag))
+                .with_hint("it describes a ratings file, so remove it or pass `--model mf:20`")),
+            _ if scope.is_recommender && !self.supports_ratings => Err(not_for_ratings(self.flag)),
             Custom if !scope.has_custom_model => Err(local_steps_need_a_script()),
             _ => Ok(()),
         }
@@ -232,6 +253,13 @@ impl Rule {
         let (Some(neutral), Some(value)) = (self.neutral, value) else { return false };
         value == neutral || value.parse::<f64>().is_ok_and(|number| neutral.parse() == Ok(number))
     }
+}
+
+fn not_for_ratings(flag: &str) -> Failure {
+    Failure::usage(format!("`--{flag}` cannot be used with `--model mf`")).with_hint(match flag {
+        "label-column" => "use `--rating-column`",
+        _ => "remove the flag, which does not apply to ratings",
+    })
 }
 
 /// The error for `--sync-every` or `--mode diloco` with a built-in model.
@@ -273,6 +301,11 @@ fn is_left_to_script(config: &RunConfig, flag: &str) -> bool {
 }
 
 fn same_optimizer(config: &RunConfig, plan: &Plan) -> bool {
+    if plan.ratings().is_some() {
+        // The default depends on the data, so the run's own weight decay stands for it.
+        let decay = { plan.optimizer }.weight_decay_mut().copied().unwrap_or_default();
+        return config.recommender_optimizer(decay).is_ok_and(|optimizer| optimizer == plan.optimizer);
+    }
     plan.mode.local().is_some() && is_left_to_script(config, "optimizer")
         || config.optimizer().is_ok_and(|optimizer| optimizer == plan.optimizer)
 }

@@ -6,6 +6,7 @@ use windlass_common::optimizer::Optimizer;
 use windlass_common::placement::{BUCKET_SHARD_MIN, Placement, SHARDS_MAX};
 use windlass_common::plan::{Decimal, POLYNOMIAL_EXPONENT, Plan, Schema, StalenessScaling};
 
+use super::recommender;
 use super::run_config::RunConfig;
 use crate::args::{DecimalFlag, LearningRate, MissingFlag, OrInf};
 use crate::error::{Failure, OrExit, Outcome};
@@ -21,7 +22,8 @@ const BUCKETS: u32 = 8;
 impl RunConfig {
     /// The batch size of a worker in modes that push gradients; `None` for `inf`.
     pub(super) fn batch_size(&self) -> Option<u32> {
-        self.settings.optimization.batch_size.map_or(Some(BATCH_SIZE), |OrInf(size)| size)
+        let default = if self.recommender().is_some() { recommender::BATCH_SIZE } else { BATCH_SIZE };
+        self.settings.optimization.batch_size.map_or(Some(default), |OrInf(size)| size)
     }
 
     /// The number that `--lr` gives, if any.
@@ -86,8 +88,9 @@ impl RunConfig {
         let shards = default.saturating_mul(cluster.shards_per_server.unwrap_or(1));
         let can_split =
             || Layout::new(variables.to_vec()).is_ok_and(|layout| Placement::new(&layout, shards).is_ok());
-        self.specified_servers()
-            .unwrap_or_else(|| if cluster.replicas > 0 || can_split() { default } else { 1 })
+        self.specified_servers().unwrap_or_else(|| {
+            if cluster.replicas > 0 || self.recommender().is_some() || can_split() { default } else { 1 }
+        })
     }
 }
 

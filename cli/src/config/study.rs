@@ -73,6 +73,14 @@ pub(crate) fn new_plan(
         Some(_) => config.workload = Workload::Script { command: Vec::new() },
         None => config.init_from.clone_from(&flags.init_from),
     }
+    if config.recommender().is_some()
+        || config.stored_plan.as_ref().is_some_and(|plan| plan.ratings().is_some())
+    {
+        return Err(Failure::usage(
+            "a study cannot train `--model mf`, because federated modes do not support embedding tables",
+        )
+        .with_hint("use `windlass train` or `windlass join`"));
+    }
     let mut plan = match &config.stored_plan {
         Some(_) => adopt(config.draft(name)?, given)?,
         None => config.plan(name, script)?.plan,

@@ -6,14 +6,14 @@ use windlass_common::exit::Exit;
 use windlass_common::plan::{Partition, Plan};
 use windlass_worker::data::partition::ClassTable;
 use windlass_worker::data::{self, Data, Dataset, built_in, check_fit};
-use windlass_worker::models::by_name;
+use windlass_worker::models::{MatrixFactorization, by_name};
 
 use super::scorer::{ClientSplit, Scorer};
 use crate::error::{Failure, OrExit, Outcome};
 
 /// Whether this program can compute the model.
 pub(crate) fn is_built_in(model: &str) -> bool {
-    by_name(model).is_ok()
+    MatrixFactorization::is_named(model) || by_name(model).is_ok()
 }
 
 /// The hash with which a plan identifies its data.
@@ -94,12 +94,20 @@ fn scorer(plan: &Plan, data: Data, is_original: bool) -> Outcome<Scorer> {
 }
 
 fn load(plan: &Plan, path: Option<&Path>) -> Outcome<Data> {
+    data::load_for(plan, locate(plan, path)?).or_exit(Exit::Input)
+}
+
+/// The `path` of `--data`, or else that of the plan.
+///
+/// # Errors
+/// If the plan's data is needed and has moved.
+pub(crate) fn locate<'a>(plan: &'a Plan, path: Option<&'a Path>) -> Outcome<&'a Path> {
     let planned = Path::new(&plan.data.path);
     if path.is_none() && !built_in::exists(planned) {
         return Err(Failure::new(Exit::Input, format!("the run's data is no longer at {}", plan.data.path))
             .with_hint("pass its new location with `--data`"));
     }
-    data::load_for(plan, path.unwrap_or(planned)).or_exit(Exit::Input)
+    Ok(path.unwrap_or(planned))
 }
 
 #[cfg(test)]

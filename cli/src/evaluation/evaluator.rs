@@ -6,7 +6,9 @@ use std::thread::{self, JoinHandle};
 
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
+use windlass_common::embedding::Lookup;
 use windlass_common::exit::Exit;
+use windlass_common::ids::TableId;
 use windlass_common::plan::Plan;
 use windlass_common::records::{Evaluation, Metrics};
 use windlass_worker::client::ClientError;
@@ -14,7 +16,7 @@ use windlass_worker::models::Score;
 use windlass_worker::observer::{SnapshotReader, SnapshotSeen};
 
 use super::scorer::{Scorer, all_cores};
-use crate::error::{OrExit, Outcome};
+use crate::error::{Failure, OrExit, Outcome};
 
 /// The memory for snapshots that wait for their evaluation, and a limit on their number.
 const BACKLOG_BYTES: u64 = 512 << 20;
@@ -38,6 +40,11 @@ pub(crate) trait EvalBackend: Send + Sync {
     /// # Errors
     /// Says why there are no metrics.
     fn evaluate(&self, parameters: &Arc<Vec<f32>>) -> Result<Metrics, String>;
+
+    /// The rows of embedding tables that an evaluation needs. They follow the dense parameters, in this order.
+    fn rows(&self) -> Vec<(TableId, &[u64])> {
+        Vec::new()
+    }
 
     /// How many snapshots to fetch ahead of the one that is being evaluated.
     fn prefetch(&self, _model_bytes: u64) -> usize {
@@ -110,7 +117,11 @@ impl Evaluator {
         first: u64,
         timing: EvalTiming,
     ) -> Outcome<Self> {
-        let model_bytes = 4 * plan.layout().or_exit(Exit::Usage)?.total();
+        let (tables, rows) = (&plan.model.tables, backend.rows());
+        let lookup = Lookup::new(tables, plan.cluster.shards(), &rows).map_err(Failure::usage)?;
+        let row_elements: u64 =
+            rows.iter().map(|(table, ids)| ids.len() as u64 * u64::from(tables[table.index()].dim)).sum();
+        let model_bytes = 4 * (plan.layout().or_exit(Exit::Usage)?.total() + row_elements);
         let backlog = (BACKLOG_BYTES / model_bytes.max(1)).min(BACKLOG_MAX) as usize;
         let (ahead, deferred) = match timing {
             EvalTiming::Live => (backend.prefetch(model_bytes), 0),
@@ -122,7 +133,7 @@ impl Evaluator {
         let (sender, events) = mpsc::unbounded_channel();
         let ((cancel, canceled), runtime) = (oneshot::channel(), Handle::current());
         let failed = "could not start the evaluator's threads";
-        let fetching = move || fetch(&runtime, &plan, reader, first, &fetched, canceled);
+        let fetching = move || fetch(&runtime, &plan, reader, &lookup, first, &fetched, canceled);
         thread::Builder::new().name("snapshots".into()).spawn(fetching).or_fail(Exit::System, failed)?;
         let evaluating = move || {
             let held: Vec<EvalEvent> = snapshots.iter().take(deferred).collect();
@@ -156,6 +167,7 @@ fn fetch(
     runtime: &Handle,
     plan: &Plan,
     mut reader: SnapshotReader,
+    lookup: &Lookup,
     first: u64,
     fetched: &SyncSender<EvalEvent>,
     mut canceled: oneshot::Receiver<()>,
@@ -167,7 +179,7 @@ fn fetch(
             tokio::select! {
                 biased;
                 _ = &mut canceled => None,
-                pulled = reader.pull(point, &mut parameters) => Some(pulled),
+                pulled = pull_with_rows(&mut reader, lookup, point, &mut parameters) => Some(pulled),
             }
         });
         let (event, next) = match pulled {
@@ -199,6 +211,23 @@ fn fetch(
         let (Ok(()), Some(next)) = (fetched.send(event), next) else { return };
         point = next;
     }
+}
+
+/// Fetches the dense parameters of a point, followed by its rows.
+async fn pull_with_rows(
+    reader: &mut SnapshotReader,
+    lookup: &Lookup,
+    point: u64,
+    parameters: &mut Vec<f32>,
+) -> Result<SnapshotSeen, ClientError> {
+    let seen = reader.pull(point, parameters).await?;
+    if let SnapshotSeen::Values { .. } = seen {
+        let Some(rows) = reader.lookup(point, lookup).await? else {
+            return Ok(SnapshotSeen::Skipped { next: Some(point + 1) });
+        };
+        parameters.extend(rows.into_iter().flatten());
+    }
+    Ok(seen)
 }
 
 /// Fills in the metrics of each snapshot.

@@ -3,4 +3,6 @@
 pub(crate) mod dataset;
 pub(crate) mod evaluator;
 pub(crate) mod mnist;
+pub(crate) mod ratings;
+pub(crate) mod recommender;
 pub(crate) mod scorer;

@@ -44,6 +44,7 @@ impl PreparedRun {
         };
         let backend: Option<Arc<dyn EvalBackend>> = match &script {
             Some(script) => script.evaluator().map(|evaluator| Arc::new(evaluator) as _),
+            None if planned.ratings.is_some() => planned.ratings.clone().map(|scorer| scorer as _),
             None if options.evaluation == EvalTiming::Deferred => {
                 planned.scorer.clone().map(|scorer| Arc::new(OnAllCores(scorer)) as _)
             }

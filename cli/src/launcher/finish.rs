@@ -61,7 +61,11 @@ pub(super) fn record_success(
     add_launcher_fields(&mut summary, measured, options);
     let last = outcome.last.filter(|_| !script_result::is_other_model(directory));
     script_result::adopt(directory)?;
-    if let Some(metrics) = final_metrics(planned, &parameters, last)? {
+    let metrics = match &planned.ratings {
+        Some(scorer) => Some(scorer.evaluate_file(&directory.join(MODEL_FILE), plan)?),
+        None => final_metrics(planned, &parameters, last)?,
+    };
+    if let Some(metrics) = metrics {
         let last_at_us = summary.launcher.evaluations.last().map_or(0, |last| last.at_us);
         let result = Evaluation {
             pushes: summary.pushes,
@@ -70,6 +74,7 @@ pub(super) fn record_success(
         };
         let launcher = &mut summary.launcher;
         (launcher.test_accuracy, launcher.test_loss) = (result.metrics.accuracy, result.metrics.loss);
+        launcher.test_rmse = plan.ratings().and(result.metrics.loss).map(f64::sqrt);
         if let Some(scorer) = &planned.scorer {
             let scores = scorer.score_clients(&parameters).or_exit(Exit::System)?;
             launcher.client_accuracy =

@@ -235,6 +235,10 @@ fn check_memory(options: &LaunchOptions, plan: &Plan, script: Option<&ModelSpec>
 }
 
 fn check_target(options: &LaunchOptions, planned: &Planned, script: Option<&ModelSpec>) -> Outcome<()> {
+    if options.target.is_some() && planned.ratings.is_some() {
+        return Err(Failure::usage("`--target` is an accuracy, which `--model mf` does not have")
+            .with_hint("set the length of the run with `--epochs`"));
+    }
     let is_evaluated = planned.scorer.is_some() || script.is_some_and(|script| script.evaluates);
     if options.target.is_some() && !is_evaluated {
         return Err(Failure::usage("`--target` requires a model that is evaluated")

@@ -37,6 +37,9 @@ impl Datasets {
         if !is_built_in(&plan.model.name) {
             return Err("only its own program can evaluate a custom model".into());
         }
+        if plan.ratings().is_some() {
+            return Err("use `windlass eval` to evaluate a recommender".into());
+        }
         if let Some((path, has_matched)) = &mut self.copy
             && let Ok(scorer) = dataset::of_plan(plan, Some(path))
         {

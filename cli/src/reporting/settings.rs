@@ -8,7 +8,7 @@ use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{
     Aggregate, Checkpoints, Clients, Cluster, Codecs, Data, EVALUATE_AT_ENDS, Every, Fedavg, Heterogeneity,
     Interval, KEEP_ALL, LEASE_S, LocalWork, LogKeeps, Membership, Mode, Model, OWN_MODEL, Partition, Plan,
-    STALL_DEADLINE_S, Sampler, StalenessScaling, StragglerWork, Training,
+    RatingSchema, STALL_DEADLINE_S, Sampler, StalenessScaling, StragglerWork, Training,
 };
 use windlass_common::records::Summary;
 use windlass_common::schedule::{Schedule, Shape};
@@ -273,7 +273,8 @@ impl List {
         } else {
             self.add("model", name);
         }
-        let tables = (!tables.is_empty()).then(|| format!("{} ({})", tables.len(), digest(tables)));
+        let tables = (name == OWN_MODEL && !tables.is_empty())
+            .then(|| format!("{} ({})", tables.len(), digest(tables)));
         self.add_some("embedding tables", tables);
         let command = Vec::from_iter(summary.launcher.command.iter().map(|word| shell::word(word))).join(" ");
         self.add_unless("command", command.as_str(), "");
@@ -306,6 +307,10 @@ impl List {
         self.add_some("decimal", schema.decimal.as_ref().map(word));
         self.add_some("missing", schema.missing.as_ref().map(|_| "mean"));
         self.add_some("scale", schema.scale.as_ref().map(digest));
+        // The fingerprint covers the choice of columns, and the scale follows from the ratings.
+        if let Some(RatingSchema { test_path, columns: _, scale: _ }) = &schema.ratings {
+            self.add_some("test-data", test_path.as_ref());
+        }
         self.add_unless("validation", *validation, 0);
         self.add("partition", partition);
         self.add_unless("client-holdout", *held_out, 0.0);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bytemuck::cast_slice_mut;
 use safetensors::Dtype;
@@ -68,12 +68,12 @@ fn invalid(path: &Path, problem: &str) -> Failure {
     Failure::new(Exit::Input, format!("{}: {problem}", path.display()))
 }
 
-/// Loads the plan and the parameters of a trained built-in model. `path` is a run directory, which selects its final
+/// Finds the plan and the file of a trained built-in model. `path` is a run directory, which selects its final
 /// model, or a model file in a run directory.
 ///
 /// # Errors
-/// If there is no such run or model, the model is not built in, or the file does not match the plan.
-pub(crate) fn load_built_in(path: &Path) -> Outcome<(Plan, Vec<f32>)> {
+/// If there is no such run or model, or the model is not built in.
+pub(crate) fn find_built_in(path: &Path) -> Outcome<(Plan, PathBuf)> {
     let (run, file) = match path.parent().filter(|_| path.is_file()) {
         Some(directory) => (directory, path.to_owned()),
         None => (path, path.join(MODEL_FILE)),
@@ -92,7 +92,7 @@ pub(crate) fn load_built_in(path: &Path) -> Outcome<(Plan, Vec<f32>)> {
             "finish the run with `windlass train --resume`, or save a model with `windlass checkpoint export`",
         );
     }
-    if by_name(&plan.model.name).is_err() {
+    if plan.ratings().is_none() && by_name(&plan.model.name).is_err() {
         return failure(
             format!(
                 "the run in {} trained a custom model, and this command requires a built-in one",
@@ -101,8 +101,7 @@ pub(crate) fn load_built_in(path: &Path) -> Outcome<(Plan, Vec<f32>)> {
             "load the safetensors file in the program that defines the model",
         );
     }
-    let parameters = load(&file, &plan)?;
-    Ok((plan, parameters))
+    Ok((plan, file))
 }
 
 /// The class and feature names in a model file's metadata; empty if it has none.

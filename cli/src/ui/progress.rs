@@ -9,11 +9,12 @@ use windlass_common::records::{Evaluation, Metrics};
 use windlass_common::wire::{CheckpointStatus, Phase, Status};
 use windlass_process::unix_us;
 
-use super::format::{bytes, grouped, percent, time};
+use super::format::{bytes, grouped, percent, rating, time};
 use super::pace::Pace;
 use super::remark;
 use super::summary::format_metrics;
 use crate::evaluation::evaluator::EvalEvent;
+use crate::evaluation::ratings::RMSE;
 
 /// The time between two plain lines.
 const LINE_INTERVAL: Duration = Duration::from_secs(2);
@@ -25,6 +26,7 @@ pub(crate) struct ProgressReporter {
     examples_per_epoch: u64,
     pace: Pace,
     accuracy: Option<f64>,
+    rmse: Option<f64>,
     last_line: Option<Instant>,
     /// What the run was last reported to be waiting for.
     waiting: String,
@@ -59,6 +61,7 @@ impl ProgressReporter {
             examples_per_epoch: 1,
             pace: Pace::default(),
             accuracy: None,
+            rmse: None,
             last_line: None,
             waiting: String::new(),
             checkpoints_are_failing: false,
@@ -119,6 +122,7 @@ impl ProgressReporter {
         match event {
             EvalEvent::Evaluated(evaluation, _) => {
                 self.accuracy = evaluation.metrics.accuracy;
+                self.rmse = evaluation.metrics.metrics.get(RMSE).copied();
                 if evaluation.metrics != Metrics::default() {
                     self.notice(&format_evaluation(evaluation));
                 }
@@ -212,6 +216,7 @@ impl ProgressReporter {
         let mut parts = Vec::new();
         parts.extend(status.loss.map(|loss| format!("loss {loss:.4}")));
         parts.extend(self.accuracy.map(|accuracy| format!("accuracy {}", percent(accuracy))));
+        parts.extend(self.rmse.map(|rmse| format!("{RMSE} {}", rating(rmse))));
         if let Some(rates) = self.pace.rates() {
             parts.extend([format!("{:.1} steps/s", rates.steps), format!("{}/s", bytes(rates.bytes))]);
         }

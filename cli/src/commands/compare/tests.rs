@@ -213,13 +213,17 @@ const COMPARISON_FLAGS: [(&str, &str, &str); 13] = [
     ("sync-every", "5", "--modes diloco -- script"),
 ];
 /// The flags that `compare` never takes, with a part of the error.
-const REJECTED_FLAGS: [(&str, &str, &str); 6] = [
+const REJECTED_FLAGS: [(&str, &str, &str); 10] = [
     ("mode", "sync", "`--modes`"),
     ("staleness", "2", "ssp:4"),
     ("backup", "1", "sync:1"),
     ("buffer", "2", "fedbuff:4"),
     ("variable", "w:8 --examples 9", "cannot be used with"),
     ("examples", "9", "--variable"),
+    ("test-data", "a", "requires `--model mf"),
+    ("user-column", "a", "requires `--model mf"),
+    ("item-column", "a", "requires `--model mf"),
+    ("rating-column", "a", "requires `--model mf"),
 ];
 
 /// `context` with a flag, which replaces the context's own value for it.
