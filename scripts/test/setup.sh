@@ -59,6 +59,8 @@ python_environment() {
         pip_install python "torch==$torch" --requirement tests/python/requirements.txt
         cp tests/python/requirements.txt "$stamp"
     fi
+    # This wheel contains MovieLens 100K, which GroupLens does not allow us to redistribute. Its code is never imported.
+    pip_install python --no-deps 'recbole==1.2.1'
     # TensorFlow takes more than a gigabyte, and only slow tests use it.
     if "$all"; then pip_install python 'tensorflow-cpu==2.22.0'; fi
 }

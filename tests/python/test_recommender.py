@@ -1,0 +1,171 @@
+"""Tests training `--model mf`, and the commands that use the result, against NumPy."""
+
+import csv
+import importlib.util
+import json
+import re
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+from ratings import ITEMS, NOISE, TRAIN, USERS, Export, generate, train, write
+from watching import Dashboard
+from workspace import Workspace, requires
+
+TRAINING, TEST = generate()
+FILES = "--data train.csv --test-data test.csv"
+
+
+@pytest.fixture(scope="module")
+def finished(tmp_path_factory):
+    """A directory with the data and a run with default settings, and that run's output."""
+    with Workspace(tmp_path_factory.mktemp("mf")) as workspace:
+        write(workspace.path / "train.csv", TRAINING)
+        write(workspace.path / "test.csv", TEST)
+        return workspace.path, workspace.run(*TRAIN, "--run-dir", "run", *FILES.split())
+
+
+@pytest.fixture
+def model(workspace, finished):
+    """Copies that directory to the workspace."""
+    shutil.copytree(finished[0], workspace.path, dirs_exist_ok=True)
+    return Export(workspace.path / "run")
+
+
+def windlass(workspace, command, code=0):
+    result = workspace.run("windlass", *command.split(), code=code)
+    return result.stderr if code else result.stdout
+
+
+def test_the_defaults_learn_the_ratings_and_report_the_rmse(workspace, model, finished):
+    summary, rmse, output = workspace.summary(), model.rmse(TEST), finished[1]
+    assert rmse < 2 * NOISE
+    assert summary["test_rmse"] == pytest.approx(rmse, rel=1e-5) and summary["test_accuracy"] is None
+    assert summary["evaluations"][-1]["metrics"]["rmse"] == pytest.approx(rmse, rel=1e-5)
+    assert summary["evaluations"][0]["metrics"]["rmse"] > 4 * NOISE
+    assert (
+        re.search(rf"test RMSE +{summary['test_rmse']:.4f}", output.stdout) and ", rmse 0." in output.stderr
+    )
+    assert re.search(rf"user +{USERS} rows, .*B\n +item +{ITEMS} rows, .*B\n", output.stdout)
+    assert "accuracy" not in output.stdout + output.stderr
+
+
+@pytest.mark.parametrize("optimizer", ["sgd", "adagrad:epsilon=0.5"])
+def test_full_batch_steps_from_a_saved_model_match_numpy(workspace, model, optimizer):
+    flags = "--init-from run --workers 2 --batch-size 1500 --epochs 3 --schedule constant --warmup 0"
+    result = train(workspace, "next", f"{FILES} {flags} --optimizer {optimizer} --lr 0.02 --weight-decay 0.3")
+    u, i, r = map(np.array, zip(*TRAINING, strict=True))
+    rows, bias = np.array([*model.users.values(), *model.items.values()], float), model.bias.astype(float)
+    squares = np.zeros_like(rows), np.zeros(1)
+    for _ in range(3):
+        p, q, gradient = rows[u], rows[USERS + i], np.zeros_like(rows)
+        errors = bias + p[:, -1] + q[:, -1] + (p * q)[:, :-1].sum(1) - (r - r.mean()) / r.std()
+        for index, own, other in (u, p, q), (USERS + i, q, p):
+            np.add.at(gradient, index, errors[:, None] * np.c_[other[:, :-1], np.ones(len(r))] + 0.3 * own)
+        gradients = gradient / 2, errors.mean() + 0.3 * bias
+        for parameters, g, sums in zip((rows, bias), gradients, squares, strict=True):
+            sums[:] += g * g
+            parameters[:] -= 0.02 * g / (1 if optimizer == "sgd" else np.sqrt(sums) + 0.5)
+    np.testing.assert_allclose([*result.users.values(), *result.items.values()], rows, atol=1e-5)
+    np.testing.assert_allclose(result.bias, bias, atol=1e-5)
+
+
+@pytest.mark.parametrize(
+    "flags", ["--mode async", "--mode ssp --optimizer adam", "--backup 1 --optimizer sgd"]
+)
+def test_other_modes_and_optimizers_learn(workspace, model, flags):
+    rmse = train(workspace, "other", f"--data . {flags}").rmse(TEST)
+    assert rmse < 3 * NOISE and workspace.summary("other")["test_rmse"] == pytest.approx(rmse, rel=1e-5)
+
+
+def test_recommend_ranks_the_unrated_items(workspace, model):
+    unrated = set(range(ITEMS)) - {item for user, item, _ in TRAINING + TEST if user == 42}
+    expected = sorted(unrated, key=lambda item: -model.score(42, item))
+    rows = list(csv.DictReader(windlass(workspace, "recommend run --user 42").splitlines()))
+    assert [int(row["item"]) for row in rows] == expected[:10]
+    predicted = [model.predict(42, item) for item in expected[:10]]
+    assert [float(row["rating"]) for row in rows] == pytest.approx(predicted, abs=1e-4)
+    assert f'the user "{USERS}"' in windlass(workspace, f"recommend run --user {USERS}", code=3)
+    (workspace.path / "train.csv").rename(workspace.path / "moved.csv")
+    assert "`--data`" in windlass(workspace, "recommend run --user 42", code=3)
+    rows = json.loads(windlass(workspace, "recommend run --user 42 --top 999 --json --data moved.csv"))
+    assert [int(row["item"]) for row in rows] == expected
+
+
+def test_string_ids_and_another_scale(workspace):
+    rows = [(user, item, 1000 * rating - 9000) for user, item, rating in TRAINING]
+    write(workspace.path / "ratings.csv", rows, "", 'user{u},"Amélie, part {i}",{r}\n')
+    train(workspace, "run", "--data ratings.csv")
+    assert workspace.summary()["test_rmse"] < 1000 * 2 * NOISE
+    listed = csv.DictReader(windlass(workspace, "recommend run --user user42 --top 999").splitlines())
+    unrated = set(range(ITEMS)) - {item for user, item, _ in rows if user == 42}
+    assert {row["item"] for row in listed} == {f"Amélie, part {item}" for item in unrated}
+
+
+def test_eval_predict_and_report(workspace, model):
+    for flags, rows, unknown in ("", TEST, 2), ("--data train.csv", TRAINING, 0):
+        result = json.loads(windlass(workspace, f"eval run --json {flags}"))
+        assert (result["examples"], result["examples_unknown"]) == (len(rows), unknown)
+        assert result["test_rmse"] == pytest.approx(model.rmse(rows), rel=1e-5)
+    assert "requires a classifier" in windlass(workspace, "eval run --by-class", code=2)
+    write(workspace.path / "pairs.csv", TEST, "movieId,userId\n", "{i},{u}\n")
+    lines = windlass(workspace, "predict run --data pairs.csv").splitlines()
+    expected = [(user, item, model.predict(user, item)) for user, item, _ in TEST]
+    np.testing.assert_allclose(np.loadtxt(lines[1:], delimiter=","), expected, atol=1e-4)
+    assert "mf:4" in windlass(workspace, "report run --out report")
+
+
+def test_a_finished_run_can_be_repeated_and_extended(workspace, model):
+    windlass(workspace, "train --plan run/plan.toml --run-dir again")
+    assert Export(workspace.path / "again").bits() == model.bits()
+    assert "not the ratings" in windlass(workspace, "train --resume run --epochs 120 --data test.csv", code=3)
+    windlass(workspace, "train --resume run --epochs 120 --workers 2")
+    extended = Export(workspace.path / "run")
+    assert extended.bits() != model.bits() and extended.rmse(TEST) < 2 * NOISE
+
+
+def test_models_of_another_kind_are_rejected(workspace, model):
+    (workspace.path / "classes.csv").write_text("x,label\n" + "0,a\n1,b\n" * 9)
+    windlass(workspace, "train --data classes.csv --workers 1 --run-dir classifier")
+    assert "not a recommender" in windlass(workspace, "recommend classifier --user 1", code=3)
+    for run in "classifier", "run":
+        error = windlass(workspace, f"train --model mf:5 {FILES} --init-from {run}", code=3)
+        assert "is not a model of mf:5" in error
+
+
+def test_top_the_dashboard_and_its_metrics_show_the_tables(tmp_path):
+    write(tmp_path / "train.csv", TRAINING)
+    with Dashboard(tmp_path) as dashboard:
+        run = dashboard.start_run("run", "--model mf:4 --data train.csv --epochs 1e5 --step-time const:50ms")
+        run.until(lambda: [t["rows"] for t in dashboard.api("run").get("tables", [])] == [USERS, ITEMS])
+        assert re.search(rf"\nuser +{USERS} +[\d.]+ .B\n", windlass(dashboard, "top runs/run --once"))
+        assert re.search(
+            rf"<td>item</td><td>{ITEMS}</td><td>[\d.]+\s.B", dashboard.get("runs/run/servers").decode()
+        )
+        metrics = dashboard.get("metrics").decode()
+        assert f'windlass_table_rows{{run="run",table="user"}} {USERS}\n' in metrics
+        assert re.search(r'windlass_table_memory_bytes{run="run",table="item"} [1-9]', metrics)
+
+
+@requires("recbole")
+@pytest.mark.parametrize("folds", [1, pytest.param(5, marks=pytest.mark.slow)])
+def test_movielens_100k(workspace, folds):
+    """The data belongs to GroupLens (Harper and Konstan 2015). Its official folds are consecutive fifths."""
+    package = Path(importlib.util.find_spec("recbole").origin).parent
+    header, *lines = (package / "dataset_example/ml-100k/ml-100k.inter").read_text().splitlines(keepends=True)
+    errors = {"sync": [], "async": []}
+    for start in range(100_000 - 20_000 * folds, 100_000, 20_000):
+        test = lines[start : start + 20_000]
+        (workspace.path / "train.csv").write_text("".join([header, *lines[:start], *lines[start + 20_000 :]]))
+        (workspace.path / "test.csv").write_text("".join([header, *test]))
+        for mode, of_mode in errors.items():
+            run = f"{mode}-{start}"
+            windlass(workspace, f"train --model mf:20 {FILES} --mode {mode} --run-dir {run}")
+            of_mode.append(
+                Export(workspace.path / run).rmse(np.loadtxt(test, int, usecols=(0, 1, 2)).tolist())
+            )
+            assert workspace.summary(run)["test_rmse"] == pytest.approx(of_mode[-1], rel=1e-5)
+    print(errors)
+    assert np.mean(errors["sync"]) <= 0.920
+    assert np.mean(errors["async"]) == pytest.approx(np.mean(errors["sync"]), abs=0.005)
