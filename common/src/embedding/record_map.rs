@@ -4,10 +4,13 @@
 //! merged back by the first write after the clone is gone. So a checkpoint costs memory only for the rows that are
 //! updated while it is being written.
 
+use std::hint::black_box;
 use std::sync::Arc;
 
 use super::{hash, record};
 
+/// The records of this many ids are loaded into the cache together.
+pub(super) const PREFETCH_IDS: usize = 64;
 /// Records are allocated this many at a time. Pages of one size never move and do not fragment the heap.
 const PAGE_RECORDS: usize = 32;
 /// The index is rebuilt when it is this full, in percent, and is then `LOAD_MIN` full.
@@ -79,16 +82,30 @@ impl RecordMap {
         kept.rebuild_index();
         *self = Self { len: kept.len, base: Arc::new(kept), changes: None };
     }
+}
 
-    /// Reads the first word that a search for this id needs, which loads it into the cache.
-    pub(super) fn touch_index(&self, id: u64) -> u32 {
-        self.base.index.get(self.base.home(id).0).copied().unwrap_or(0)
-    }
-
-    /// The record that most likely belongs to this id, without reading it.
-    pub(super) fn guess(&self, id: u64) -> &[u32] {
-        self.base.probe(id, |_| true).map_or(&[], |position| self.base.record(position))
-    }
+/// Loads the records of up to [`PREFETCH_IDS`] ids into the cache.
+///
+/// A record is four pointers away. Each loop follows one of them for all ids, so that their cache misses overlap.
+pub(super) fn prefetch<'a>(ids: &[u64], map_of: impl Fn(u64) -> &'a RecordMap) {
+    let Some(&first) = ids.first() else { return };
+    let mut layers = [&*map_of(first).base; PREFETCH_IDS];
+    let (mut slots, mut positions) = ([&0; PREFETCH_IDS], [None; PREFETCH_IDS]);
+    let mut records: [&[u32]; PREFETCH_IDS] = [&[]; PREFETCH_IDS];
+    let each = || 0..ids.len().min(PREFETCH_IDS);
+    each().for_each(|i| layers[i] = &map_of(ids[i]).base);
+    black_box(
+        each()
+            .fold(0, |bits, i| bits ^ layers[i].index.len() ^ layers[i].pages.len() ^ layers[i].record_words),
+    );
+    each().for_each(|i| slots[i] = &layers[i].index[layers[i].home(ids[i]).0]);
+    black_box(each().fold(0, |bits, i| bits ^ slots[i]));
+    // The first record with the id's tag is almost always the right one.
+    each().for_each(|i| positions[i] = layers[i].probe(ids[i], |_| true).ok());
+    each().for_each(|i| records[i] = positions[i].map_or(&[0], |position| layers[i].record(position)));
+    // The CPU loads the rest of a long record by itself.
+    let touch = |words: &[u32]| words[0] ^ words[words.len() / 2] ^ words[words.len() - 1];
+    black_box(each().fold(0, |bits, i| bits ^ touch(records[i])));
 }
 
 fn merge(base: &mut Arc<Layer>, changes: Option<Arc<Layer>>) -> &mut Layer {

@@ -4,18 +4,13 @@ mod copy;
 mod eviction;
 
 use std::collections::BTreeMap;
-use std::hint::black_box;
 use std::ops::Range;
 use std::sync::Arc;
 
 use super::record::{self, COUNT, RecordKind, RecordLayout};
-use super::record_map::RecordMap;
+use super::record_map::{PREFETCH_IDS, RecordMap, prefetch};
 use super::spec::TableSpec;
 use eviction::{Liveness, Sweep};
-
-/// The rows of this many ids are loaded into the cache together.
-const PREFETCH_IDS: usize = 64;
-const CACHE_LINE_WORDS: usize = 16;
 
 /// An embedding table, or one shard's part of it. A clone shares the rows, and does not see later updates.
 #[derive(Clone, Debug)]
@@ -208,12 +203,7 @@ impl Table {
         Liveness::new(&self.spec, kind, step)
     }
 
-    /// Loads rows into the cache. No branch depends on the memory that each loop reads, so its cache misses overlap.
     fn prefetch(&self, ids: &[u64]) {
-        black_box(ids.iter().fold(0, |bits, &id| bits ^ self.rows[self.place(id)].touch_index(id)));
-        let mut rows: [&[u32]; PREFETCH_IDS] = [&[]; PREFETCH_IDS];
-        rows.iter_mut().zip(ids).for_each(|(row, &id)| *row = self.rows[self.place(id)].guess(id));
-        let lines = rows.iter().flat_map(|row| row.iter().step_by(CACHE_LINE_WORDS).chain(row.last()));
-        black_box(lines.fold(0, |bits, word| bits ^ word));
+        prefetch(ids, |id| &self.rows[self.place(id)]);
     }
 }
