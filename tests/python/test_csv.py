@@ -140,10 +140,21 @@ def test_labels_that_are_not_classes_are_explained(save, windlass):
         windlass(f"plan --data data.csv {flags}")
 
 
+def test_a_small_table_of_counts_with_a_target_column_needs_no_flags(workspace, save, windlass):
+    rng = np.random.default_rng(0)
+    classes = rng.integers(10, size=900)
+    save(pd.DataFrame(rng.poisson(rng.uniform(1, 8, (10, 64))[classes])).assign(target=classes))
+    notes = windlass("train --data data.csv --run-dir run").stderr
+    assert "using `--label-column target`" in notes and "using `--epochs" in notes
+    assert workspace.summary()["test_accuracy"] > 0.95
+    windlass("eval run --data data.csv")
+    assert "has no column label" in windlass("plan --data data.csv --label-column label", code=3).stderr
+
+
 def test_defaults_that_may_not_suit_a_table_are_pointed_out(save, windlass):
-    save(pd.DataFrame(np.arange(6400).reshape(100, 64) % 17).assign(label=[0, 1] * 50))
-    notes = windlass("plan --data data.csv").stderr
-    assert "`--epochs 200`" in notes and "`--scale standard`" in notes
+    save(pd.DataFrame(np.arange(6400).reshape(100, 64) % 97).assign(label=[0, 1] * 50))
+    notes = windlass("plan --data data.csv --model mlp:64-2").stderr
+    assert "try `--epochs 200`" in notes and "`--scale standard`" in notes
     assert "try `" not in windlass("plan --data data.csv --epochs 8 --scale pixels").stderr
 
 

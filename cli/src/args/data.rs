@@ -29,6 +29,8 @@ pub(crate) struct DataFlags {
     #[arg(long = "data", id = "data", value_name = "PATH")]
     pub(crate) path: Option<PathBuf>,
     /// CSV column that holds the labels
+    ///
+    /// Without this flag, a file that has no column `label` may have one named `target` or `class`.
     #[arg(long, value_name = "NAME", default_value = windlass_worker::data::LABEL_COLUMN)]
     pub(crate) label_column: String,
     /// CSV column to ignore, such as an ID; can be repeated

@@ -164,7 +164,7 @@ pub(crate) enum MembershipFlag {
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Training")]
 pub(crate) struct OptimizationFlags {
-    /// Number of epochs; may be fractional [default: 8]
+    /// Number of epochs; may be fractional [default: 8, or more for a small table]
     ///
     /// An epoch is as many examples as the training set has, counted over all workers.
     #[arg(long, alias = "passes", allow_negative_numbers = true, value_name = "N")]

@@ -80,7 +80,7 @@ impl RunConfig {
         }
         plan.check().or_exit(Exit::Usage)?;
         if scorer.is_some() {
-            self.note_few_steps(&plan);
+            self.lengthen_short_run(&mut plan);
             self.note_pixel_scaling(&plan);
         }
         Ok(Planned { plan, scorer, ratings })
@@ -182,7 +182,7 @@ impl RunConfig {
             (None, _) => {}
             (Some(_), None) => return Err(Failure::usage("`--scale` requires `--data` with a custom model")),
             (Some(scaling), Some(path)) => {
-                let loaded = columns::load(plan, path)?;
+                let loaded = columns::load(plan, path, !self.given.has("label-column"))?;
                 plan.data.schema = schema(plan, &loaded);
                 plan.data.schema.scale = column_scale(&plan.data.schema, &loaded.train, scaling);
             }
@@ -205,7 +205,8 @@ impl RunConfig {
         let model =
             by_name(requested.as_ref().unwrap_or(&plan.model.name)).or_fail(Exit::Usage, "--model")?;
         let path = data_source(&self.settings);
-        let mut loaded = columns::load(plan, &path).inspect_err(|_| recommender::note_if_ratings(&path))?;
+        let mut loaded = columns::load(plan, &path, !self.given.has("label-column"))
+            .inspect_err(|_| recommender::note_if_ratings(&path))?;
         let is_private = plan.clients.partition == Partition::Own;
         if is_private && plan.data.schema.classes.is_empty() {
             loaded = loaded.with_classes_to(model.input().classes).or_exit(Exit::Input)?;

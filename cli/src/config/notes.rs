@@ -1,7 +1,8 @@
-//! Points out defaults that may not suit a CSV file.
+//! Adjusts or points out defaults that may not suit a CSV file.
 
 use windlass_common::plan::{Plan, Scale};
 
+use super::model_choice::DEFAULT_MODEL;
 use super::run_config::RunConfig;
 use crate::ui::remark_once;
 
@@ -9,15 +10,22 @@ use crate::ui::remark_once;
 const STEPS_MIN: f64 = 200.0;
 
 impl RunConfig {
-    /// Points out that the default number of epochs is too low for a small table.
-    pub(super) fn note_few_steps(&self, plan: &Plan) {
+    /// The default number of epochs is too low for a small table. Raises it if the model was chosen for the data, and
+    /// otherwise only points that out.
+    pub(super) fn lengthen_short_run(&self, plan: &mut Plan) {
         let has_default_length = self.settings.optimization.epochs.is_none()
             && self.budget.is_none()
             && plan.mode.local().is_none();
         let global_batch = u64::from(plan.training.batch) * u64::from(plan.cluster.workers);
         let steps_per_epoch = plan.data.train_examples.div_ceil(global_batch) as f64;
         let (steps, epochs) = (steps_per_epoch * plan.training.passes, (STEPS_MIN / steps_per_epoch).ceil());
-        if has_default_length && !plan.data.schema.features.is_empty() && steps < STEPS_MIN / 2.0 {
+        if !has_default_length || plan.data.schema.features.is_empty() || steps >= STEPS_MIN / 2.0 {
+            return;
+        }
+        if !self.given.has("model") && !self.given.has("init-from") && plan.model.name != DEFAULT_MODEL {
+            plan.training.passes = epochs;
+            remark_once(&format!("note: using `--epochs {epochs}`, because the table is small"));
+        } else {
             remark_once(&format!(
                 "note: this small table gives each worker only about {steps} steps; if accuracy is low, try `--epochs {epochs}`"
             ));

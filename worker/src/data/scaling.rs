@@ -33,7 +33,8 @@ impl Dataset {
         match scaling {
             Scaling::Pixels => common(255.0),
             Scaling::Auto if largest <= 1.0 && is_image() => None,
-            Scaling::Auto if largest <= 255.0 && is_image() && is_whole() => common(255.0),
+            // Small counts would become too small to learn from.
+            Scaling::Auto if (64.0..=255.0).contains(&largest) && is_image() && is_whole() => common(255.0),
             _ if is_common => common(if largest > 0.0 { largest } else { 1.0 }),
             _ => Some(standard(values, width)),
         }
