@@ -16,3 +16,4 @@ pub mod problem;
 pub mod scenario;
 pub mod seeds;
 pub mod sim;
+pub mod tables;

@@ -7,6 +7,7 @@ mod local;
 mod network;
 mod points;
 mod quadratic;
+mod rows;
 
 use std::fmt::Debug;
 
@@ -18,6 +19,7 @@ pub use local::{Trained, train};
 pub use network::Network;
 pub use points::{Point, Points};
 pub use quadratic::Quadratic;
+pub use rows::RowBatch;
 
 /// What is trained, and on what.
 pub trait Problem: Debug {

@@ -13,8 +13,7 @@ use windlass_tests::sim::{Config, Counts, Launcher, kind, play, scripts, study, 
 #[test]
 fn whatever_goes_wrong_a_run_is_right_or_fails_by_name() {
     let mut counts = Counts::default();
-    for seed in seeds(400) {
-        let config = Config::drawn(seed);
+    for config in seeds(400).map(Config::drawn).chain(seeds(600).filter_map(Config::drawn_with_tables)) {
         println!("{config}");
         counts.merge(&verified(&config, false).counts);
     }
@@ -47,6 +46,23 @@ fn whatever_goes_wrong_a_run_is_right_or_fails_by_name() {
         "standby lost",
         "kills during refill",
         "digests compared",
+        "lookups",
+        "lookups retried",
+        "lookups of the previous step",
+        "lookups at evaluation points",
+        "rows with sgd",
+        "rows with adagrad",
+        "rows with row-adagrad",
+        "rows with adam",
+        "candidates admitted",
+        "candidates expired",
+        "candidates evicted",
+        "rows expired",
+        "rows evicted",
+        "tables in checkpoints",
+        "tables restored",
+        "tables of promoted standbys",
+        "final tables",
     ] {
         assert!(counts.of(what) > 5 || !all_seeds(), "{what} has happened {} times", counts.of(what));
     }
@@ -176,8 +192,8 @@ fn a_request_from_before_a_rollback_does_not_displace_one_that_is_set_aside() {
 #[test]
 fn scripts_match_their_oracle_whatever_goes_wrong() {
     let mut counts = Counts::default();
-    for seed in seeds(400) {
-        let config = scripts::Config::drawn(seed);
+    let with_tables = seeds(300).filter_map(scripts::Config::drawn_with_tables);
+    for config in seeds(400).map(scripts::Config::drawn).chain(with_tables) {
         println!("{config}");
         counts.merge(&scripts::verified(&config, false));
     }
@@ -198,6 +214,8 @@ fn scripts_match_their_oracle_whatever_goes_wrong() {
         "script checkpoints",
         "script trainings begun",
         "script exits while idle",
+        "script row updates",
+        "script tables loaded",
     ] {
         assert!(counts.of(what) > 5 || !all_seeds(), "{what} has happened {} times", counts.of(what));
     }
@@ -205,8 +223,7 @@ fn scripts_match_their_oracle_whatever_goes_wrong() {
 
 #[test]
 fn a_seed_replays_itself() {
-    for seed in seeds(30) {
-        let config = Config::drawn(seed);
+    for config in seeds(30).map(Config::drawn).chain(seeds(30).filter_map(Config::drawn_with_tables)) {
         let (first, second) = (play(&config, true), play(&config, true));
         assert!(first.log.len() > 20, "{config} is written down");
         assert_eq!(first.log, second.log, "{config}");

@@ -5,6 +5,7 @@ mod compensated;
 mod references;
 mod replay;
 mod rounds;
+mod rows;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +18,7 @@ pub(crate) use aside::Aside;
 pub(crate) use compensated::stale;
 pub use replay::assert_replays;
 pub use rounds::assert_closed_as_logged;
+pub(crate) use rows::assert_tables_replay;
 
 use crate::cluster::{Entry, History, Pushed, Run, Source, Told};
 
@@ -112,7 +114,7 @@ fn assert_one_gradient(run: &Run, worker: WorkerId, sequence: Sequence) {
     // The residuals of a worker's earlier life may be lost.
     let is_biased = run.plan.codecs.push.is_biased();
     let is_same = |a: &Pushed, b: &Pushed| {
-        (&a.computed, &a.bases, a.work) == (&b.computed, &b.bases, b.work)
+        (&a.computed, &a.rows, &a.bases, a.work) == (&b.computed, &b.rows, &b.bases, b.work)
             && (is_biased || a.gradient == b.gradient)
     };
     let same = gradients.windows(2).all(|pair| match pair {

@@ -172,7 +172,7 @@ fn assert_images(
     }
 }
 
-fn scaled(scaling: StalenessScaling, rate: f32, staleness: u64) -> f32 {
+pub(super) fn scaled(scaling: StalenessScaling, rate: f32, staleness: u64) -> f32 {
     match scaling {
         StalenessScaling::Inverse if staleness > 1 => rate / staleness as f32,
         StalenessScaling::None | StalenessScaling::Inverse => rate,
@@ -180,7 +180,7 @@ fn scaled(scaling: StalenessScaling, rate: f32, staleness: u64) -> f32 {
     }
 }
 
-fn pushed<'r>(run: &'r Run, r: &Record) -> &'r Pushed {
+pub(super) fn pushed<'r>(run: &'r Run, r: &Record) -> &'r Pushed {
     let pushed = run.gradients.get(&(r.worker, r.incarnation, r.sequence));
     let pushed = pushed.unwrap_or_else(|| panic!("nobody computed {r:?}"));
     let work = pushed.work;

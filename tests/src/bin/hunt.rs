@@ -3,7 +3,9 @@
 //! `hunt --seeds 0..10000 --threads 2` plays that many runs and says which of them failed; `hunt --seed 17`
 //! plays one and prints what happened in it. Every third seed also plays a run of scripts, with collectives,
 //! publications and several trainings. `--only scripts` plays nothing else, and does so for every seed. Every
-//! seed also plays a study, with sites that come and go, and `--only studies` plays nothing else.
+//! seed also plays a study, with sites that come and go, and `--only studies` plays nothing else. Even seeds
+//! play their cluster and their averaging run once more with embedding tables, if the mode supports them.
+//! `--only tables` plays nothing else, and does so for every seed.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,10 +21,11 @@ use windlass_common::wire::Stop;
 use windlass_tests::sim::{self, Config, Counts, KINDS, scripts, study};
 
 const USAGE: &str = "usage: hunt [--seeds FIRST..END] [--threads N] [--only MODE] [--until-failure]
-       hunt [--only scripts|studies] --seed N
-MODE is one of sync, backup, async, ssp, softsync, batchsync, fedavg, quorum, fedbuff, fedasync, scripts, studies.";
+       hunt [--only MODE] --seed N
+MODE is one of sync, backup, async, ssp, softsync, batchsync, fedavg, quorum, fedbuff, fedasync, scripts, studies, tables.";
 const SCRIPTS: &str = "scripts";
 const STUDIES: &str = "studies";
+const TABLES: &str = "tables";
 /// How often the progress is shown.
 const EVERY: Duration = Duration::from_secs(5);
 
@@ -39,17 +42,47 @@ struct Flags {
     until_failure: bool,
 }
 
+/// One of the runs that a seed stands for.
+enum Run {
+    Study(Box<study::Config>),
+    Scripts(Box<scripts::Config>),
+    Cluster(Box<Config>),
+}
+
+impl Run {
+    fn describe(&self) -> String {
+        match self {
+            Self::Study(config) => config.to_string(),
+            Self::Scripts(config) => config.to_string(),
+            Self::Cluster(config) => config.to_string(),
+        }
+    }
+}
+
 impl Flags {
-    fn plays_scripts(&self, seed: u64) -> bool {
-        self.only.as_ref().map_or(seed.is_multiple_of(3), |only| only == SCRIPTS)
-    }
-
-    fn plays_studies(&self) -> bool {
-        self.only.as_ref().is_none_or(|only| only == STUDIES)
-    }
-
-    fn plays_cluster(&self, seed: u64) -> bool {
-        self.only.as_ref().is_none_or(|only| only == sim::kind(seed))
+    /// The runs to play for a seed, each with the name by which `--only` selects it.
+    fn runs(&self, seed: u64) -> Vec<(&'static str, Run)> {
+        let plays =
+            |name, every| self.only.as_deref().map_or(seed.is_multiple_of(every), |only| only == name);
+        let mut runs = Vec::new();
+        if plays(STUDIES, 1) {
+            runs.push((STUDIES, Run::Study(study::Config::drawn(seed).into())));
+        }
+        if plays(SCRIPTS, 3) {
+            runs.push((SCRIPTS, Run::Scripts(scripts::Config::drawn(seed).into())));
+        }
+        if plays(sim::kind(seed), 1) {
+            runs.push((sim::kind(seed), Run::Cluster(Config::drawn(seed).into())));
+        }
+        if plays(TABLES, 6) {
+            runs.extend(
+                scripts::Config::drawn_with_tables(seed).map(|config| (TABLES, Run::Scripts(config.into()))),
+            );
+        }
+        if plays(TABLES, 2) {
+            runs.extend(Config::drawn_with_tables(seed).map(|config| (TABLES, Run::Cluster(config.into()))));
+        }
+        runs
     }
 }
 
@@ -69,7 +102,7 @@ fn flags() -> Result<Flags, String> {
             "--threads" => flags.threads = number(&value()?)?.max(1),
             "--only" => {
                 let mode = value()?;
-                if !KINDS.contains(&mode.as_str()) && mode != SCRIPTS && mode != STUDIES {
+                if !KINDS.contains(&mode.as_str()) && ![SCRIPTS, STUDIES, TABLES].contains(&mode.as_str()) {
                     return Err(format!("{mode:?} is no mode that is drawn"));
                 }
                 flags.only = Some(mode);
@@ -87,9 +120,25 @@ struct Found {
     counts: Counts,
     modes: BTreeMap<&'static str, u64>,
     ends: BTreeMap<String, u64>,
-    /// The flags that replay each failure, its configuration and its reason, by seed.
+    /// The seed, the name for `--only`, the configuration and the reason of each failure.
     failures: Vec<(u64, &'static str, String, String)>,
     slowest: (Duration, u64),
+}
+
+impl Found {
+    /// Plays a run and adds its results. Panics if the run goes wrong.
+    fn play(&mut self, run: &Run) {
+        let counts = match run {
+            Run::Study(config) => study::verified(config, false),
+            Run::Scripts(config) => scripts::verified(config, false),
+            Run::Cluster(config) => {
+                let played = sim::verified(config, false);
+                *self.ends.entry(in_short(&played.run.stop)).or_default() += 1;
+                played.counts
+            }
+        };
+        self.counts.merge(&counts);
+    }
 }
 
 fn main() -> ExitCode {
@@ -107,19 +156,13 @@ fn main() -> ExitCode {
         let text = text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("a panic");
         WHY.set(format!("{text}{line}"));
     }));
-    match flags.seed {
-        Some(seed) if flags.plays_studies() && !replay(&study::Config::drawn(seed), study::verified) => {
-            ExitCode::FAILURE
-        }
-        Some(seed)
-            if flags.plays_scripts(seed) && !replay(&scripts::Config::drawn(seed), scripts::verified) =>
-        {
-            ExitCode::FAILURE
-        }
-        Some(seed) if flags.plays_cluster(seed) => one(seed),
-        Some(_) => ExitCode::SUCCESS,
-        None => many(&flags),
-    }
+    let Some(seed) = flags.seed else { return many(&flags) };
+    let is_right = flags.runs(seed).iter().all(|(_, run)| match run {
+        Run::Study(config) => replay(&**config, study::verified),
+        Run::Scripts(config) => replay(&**config, scripts::verified),
+        Run::Cluster(config) => replay_cluster(config),
+    });
+    if is_right { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Replays a run of scripts, or a study. Returns whether it is right.
@@ -132,19 +175,18 @@ fn replay<C: Display + RefUnwindSafe>(config: &C, verified: fn(&C, bool) -> Coun
     tried.is_ok()
 }
 
-fn one(seed: u64) -> ExitCode {
-    let config = Config::drawn(seed);
+fn replay_cluster(config: &Config) -> bool {
     println!("{config}");
-    let tried = panic::catch_unwind(AssertUnwindSafe(|| sim::verified(&config, true)));
+    let tried = panic::catch_unwind(AssertUnwindSafe(|| sim::verified(config, true)));
     match tried {
         Ok(played) => {
             played.log.iter().for_each(|line| println!("{line}"));
             println!("{config}\n{}\nended: {:?}", played.counts, played.run.stop);
-            ExitCode::SUCCESS
+            true
         }
         Err(_) => {
             println!("{config}\nFAILED: {}", WHY.take());
-            ExitCode::FAILURE
+            false
         }
     }
 }
@@ -177,9 +219,9 @@ fn many(flags: &Flags) -> ExitCode {
     println!("modes: {:?}", found.modes);
     println!("ends: {:#?}", found.ends);
     println!("slowest: seed {} with {} ms", found.slowest.1, found.slowest.0.as_millis());
-    for (seed, flags, config, why) in &found.failures {
+    for (seed, name, config, why) in &found.failures {
         let why: String = why.chars().take(600).collect();
-        println!("hunt --seed {seed}{flags}\n    {config}\n    {}", why.replace('\n', " "));
+        println!("hunt --seed {seed} --only {name}\n    {config}\n    {}", why.replace('\n', " "));
     }
     println!("{seeds} seeds in {seconds:.1} s, {} failures", found.failures.len());
     if found.failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -192,39 +234,18 @@ fn hunter(flags: &Flags, next: &AtomicU64, played: &AtomicU64, is_over: &AtomicB
         if seed >= flags.seeds.end {
             break;
         }
-        if !flags.plays_cluster(seed) && !flags.plays_scripts(seed) && !flags.plays_studies() {
+        let (begun, runs) = (Instant::now(), flags.runs(seed));
+        if runs.is_empty() {
             continue;
         }
-        let fail = |replay: &'static str, config: String| {
-            println!("seed {seed} fails");
-            if let Ok(mut found) = found.lock() {
-                found.failures.push((seed, replay, config, WHY.take()));
-            }
-            is_over.fetch_or(flags.until_failure, Ordering::Relaxed);
-        };
-        let begun = Instant::now();
-        if flags.plays_studies() {
-            *own.modes.entry(STUDIES).or_default() += 1;
-            match panic::catch_unwind(|| study::verified(&study::Config::drawn(seed), false)) {
-                Ok(counts) => own.counts.merge(&counts),
-                Err(_) => fail(" --only studies", study::Config::drawn(seed).to_string()),
-            }
-        }
-        if flags.plays_scripts(seed) {
-            *own.modes.entry(SCRIPTS).or_default() += 1;
-            match panic::catch_unwind(|| scripts::verified(&scripts::Config::drawn(seed), false)) {
-                Ok(counts) => own.counts.merge(&counts),
-                Err(_) => fail(" --only scripts", scripts::Config::drawn(seed).to_string()),
-            }
-        }
-        if flags.plays_cluster(seed) {
-            *own.modes.entry(sim::kind(seed)).or_default() += 1;
-            match panic::catch_unwind(|| sim::verified(&Config::drawn(seed), false)) {
-                Ok(result) => {
-                    own.counts.merge(&result.counts);
-                    *own.ends.entry(in_short(&result.run.stop)).or_default() += 1;
+        for (name, run) in runs {
+            *own.modes.entry(name).or_default() += 1;
+            if panic::catch_unwind(AssertUnwindSafe(|| own.play(&run))).is_err() {
+                println!("seed {seed} fails");
+                if let Ok(mut found) = found.lock() {
+                    found.failures.push((seed, name, run.describe(), WHY.take()));
                 }
-                Err(_) => fail("", Config::drawn(seed).to_string()),
+                is_over.fetch_or(flags.until_failure, Ordering::Relaxed);
             }
         }
         own.slowest = own.slowest.max((begun.elapsed(), seed));

@@ -15,7 +15,9 @@ mod waits;
 use windlass_common::plan::{Codecs, Mode};
 use windlass_common::wire::{Outcome, Stop};
 
-use crate::audit::{assert_bound, assert_each_push_counts_once, assert_replays, assert_same, stale};
+use crate::audit::{
+    assert_bound, assert_each_push_counts_once, assert_replays, assert_same, assert_tables_replay, stale,
+};
 use crate::cluster::Run;
 use crate::oracle;
 use crate::problem::Problem;
@@ -62,6 +64,9 @@ pub fn verify(run: &Run, problem: &dyn Problem) -> Counts {
         assert_same(&run.values, &expected, "the result against one process that does what was logged");
     }
     assert_replays(run, problem);
+    if run.plan.has_tables() {
+        counts.merge(&assert_tables_replay(run));
+    }
     counts.merge(&feedback::verify(run));
     counts
 }

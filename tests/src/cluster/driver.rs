@@ -1,6 +1,7 @@
 //! Drives one worker's core: holds its values, computes its gradients and forms its messages.
 
 mod computing;
+mod rows;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -12,15 +13,17 @@ use windlass_common::ids::{
 use windlass_common::layout::Layout;
 use windlass_common::placement::Placement;
 use windlass_common::plan::{Codecs, Mode, Plan};
-use windlass_common::wire::{Body, Part, Pull, Push, Reject, Resume};
+use windlass_common::wire::{Body, Part, Pull, Push, Reject, Resume, RowGradients};
 use windlass_ps_core::rules::rules;
-use windlass_ps_core::shard::{Reply, Request, ResidualsSent};
+use windlass_ps_core::shard::{Reply, Request, ResidualsSent, ScriptRequest};
 use windlass_ps_core::store::{SentSlice, WireValues};
 use windlass_ps_core::{SessionId, shard};
 use windlass_worker_core::{AckPolicy, Effect, Encoder, Event, PushResult, ResidualVersion, Work, Worker};
 
 use super::brought::Brought;
 use computing::{Computed, Computing};
+use rows::PendingLookup;
+pub use rows::PushedRows;
 
 /// A gradient that was pushed, and the versions that it was computed on.
 #[derive(Clone, Debug, PartialEq)]
@@ -31,6 +34,8 @@ pub struct Pushed {
     pub encoded: Vec<f32>,
     /// The gradient as the shards decode it.
     pub gradient: Vec<f32>,
+    /// The gradients for the embedding tables.
+    pub rows: Vec<PushedRows>,
     /// For each shard the version that it was computed on.
     pub bases: Vec<Version>,
     /// The client whose data it was computed on, and its weight.
@@ -49,11 +54,13 @@ pub type Gradients = BTreeMap<(WorkerId, Incarnation, Sequence), Pushed>;
 pub(crate) enum Wish {
     /// Send a request to a shard.
     Request(ShardId, Request<Brought>),
+    /// Ask a shard for rows.
+    Lookup(ShardId, ScriptRequest),
     /// Send a shard a part of the residuals for a checkpoint.
     Give(ShardId, ResidualsSent),
     /// Let the worker compute for a while, and then call [`Driver::compute`].
     Compute,
-    /// Note that a gradient that was computed ahead is thrown away.
+    /// Note that a gradient is thrown away: it was computed ahead, or before its worker rejoined.
     ThrownAway,
     /// Tell the coordinator that a client has dropped out of a round.
     Dropped(ClientId, Step),
@@ -110,6 +117,7 @@ pub(crate) struct Driver {
     lineage: Lineage,
     incarnation: Incarnation,
     core: Worker,
+    plan: Plan,
     layout: Layout,
     placement: Placement,
     /// For each buffer the values, and their version on each shard as the shard named it.
@@ -124,6 +132,10 @@ pub(crate) struct Driver {
     /// The last pushed gradient, and what the shards decode of it.
     gradient: Vec<f32>,
     sent: Vec<f32>,
+    lookup: Option<PendingLookup>,
+    /// The row gradients of the last lookup, and each shard's part of them.
+    rows: Vec<PushedRows>,
+    routed_rows: Vec<Vec<RowGradients>>,
     codecs: Codecs,
     encoder: Encoder,
     /// The encoded slices; empty if the payload is the values.
@@ -176,6 +188,7 @@ impl Driver {
             lineage: Lineage(0),
             incarnation: Incarnation(0),
             core: Worker::new(shards, AckPolicy::of(plan)).with_in_flight(plan.mode.in_flight()),
+            plan: plan.clone(),
             layout,
             placement,
             values: [vec![MISSING; total], vec![MISSING; total]],
@@ -186,6 +199,9 @@ impl Driver {
             result: vec![0.0; total],
             gradient: vec![0.0; total],
             sent: vec![0.0; total],
+            lookup: None,
+            rows: Vec::new(),
+            routed_rows: vec![Vec::new(); shards],
             codecs: plan.codecs,
             encoder,
             payloads: vec![Vec::new(); shards],
@@ -247,6 +263,7 @@ impl Driver {
         self.state = State::Training;
         let mut effects = Vec::new();
         self.core.handle(Event::Admitted { lineage, next, from_copies }, &mut effects);
+        self.send_lookup(wishes);
         if self.core.is_done() {
             wishes.push(Wish::Done);
         }
@@ -313,6 +330,7 @@ impl Driver {
                 }
                 return;
             }
+            Reply::Rows(rows) => return self.take_rows(shard, &rows, wishes),
             Reply::Finished { .. } => Told::Finished,
             Reply::Waiting { .. } => return,
             Reply::Rejected { reason, .. } => Told::Rejected(reason),
@@ -507,7 +525,7 @@ impl Driver {
                 codec,
                 parts,
                 payload_bytes,
-                rows: Vec::new(),
+                rows: self.routed_rows[shard].clone(),
             };
             (push, brought)
         });
@@ -544,12 +562,12 @@ impl Driver {
 
     /// Whether this shard owes the worker an answer.
     pub(crate) fn awaits(&self, shard: usize) -> bool {
-        self.core.awaits(shard)
+        self.core.awaits(shard) || self.lookup.as_ref().is_some_and(|lookup| lookup.awaits(shard))
     }
 
     /// Whether any shard owes the worker an answer.
     pub(crate) fn is_busy(&self) -> bool {
-        self.core.is_busy()
+        self.core.is_busy() || self.is_looking_up()
     }
 
     /// The lineage that the worker takes part in.
@@ -577,7 +595,7 @@ impl Driver {
             State::Training if self.silent => "keeps silent".into(),
             State::Training => {
                 let shards: Vec<String> = (0..self.sessions.len())
-                    .filter(|&shard| self.core.awaits(shard))
+                    .filter(|&shard| self.awaits(shard))
                     .map(|shard| ShardId(shard as u32).to_string())
                     .collect();
                 format!("at step {} waits for {}", self.core.step(), shards.join(", "))

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use windlass_common::ids::{
     ClientId, Incarnation, Lineage, MembershipVersion, Sequence, Step, Version, WorkerId,
 };
-use windlass_common::wire::{Member, Order, Outcome, Record, Report};
+use windlass_common::wire::{Member, Order, Outcome, Record, Report, RowRequest};
 use windlass_ps_core::shard::{Effect, Event, Reply};
 use windlass_ps_core::{SessionId, Time};
 
 use super::kept::Kept;
+use crate::tables::Contents;
 
 /// Answers to this session go nowhere.
 const NOBODY: SessionId = SessionId(u64::MAX);
@@ -135,9 +136,22 @@ pub enum Told {
     NotReached,
 }
 
+/// A shard's answer to a lookup.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct LookedUp {
+    /// The version that the rows must be of.
+    pub(crate) version: Version,
+    pub(crate) request: RowRequest,
+    pub(crate) rows: Vec<f32>,
+}
+
 /// The history of one shard.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct History {
+    /// The lookups that were answered in this lineage.
+    pub(crate) lookups: Vec<LookedUp>,
+    /// The shard's last version, and its part of each embedding table.
+    pub(crate) final_tables: Option<(Version, Vec<Contents>)>,
     lineage: Lineage,
     entries: Vec<Entry>,
     /// Entries of the replication log that were sent in this lineage.
@@ -224,7 +238,8 @@ impl History {
                     self.replicated += 1;
                     self.entries.push(Entry::Replicated { number: self.replicated, is_whole: false });
                 }
-                Effect::Report(_) | Effect::Final { .. } | Effect::Export { .. } => {}
+                Effect::Final { tables, .. } => self.final_tables = Some((newest, Contents::all_of(tables))),
+                Effect::Report(_) | Effect::Export { .. } => {}
             }
         }
         self.entries.push(Entry::Handled { at, newest });

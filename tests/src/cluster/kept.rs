@@ -3,6 +3,8 @@
 use windlass_common::ids::Lineage;
 use windlass_ps_core::shard::{Image, ShardState};
 
+use crate::tables::Contents;
+
 /// A shard's part of a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Kept {
@@ -18,6 +20,8 @@ pub struct Kept {
     pub reference: Vec<u32>,
     /// How often the optimizer has updated each slice.
     pub updates: Vec<u64>,
+    /// Its part of each embedding table.
+    pub tables: Vec<Contents>,
 }
 
 impl Kept {
@@ -32,6 +36,7 @@ impl Kept {
             vectors: (0..vectors).map(vector).collect(),
             reference: image.slices.iter().flat_map(|s| &s.reference).flat_map(|r| bits(r)).collect(),
             updates: image.slices.iter().map(|s| s.state.updates).collect(),
+            tables: Contents::all_of(&image.tables),
         }
     }
 }

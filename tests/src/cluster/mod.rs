@@ -27,7 +27,8 @@ use windlass_ps_core::{SessionId, Time};
 
 pub use brought::Brought;
 pub use config::{Config, JOIN_DEADLINE_S, Kill, REJOIN_DEADLINE_S, constant, fedavg, local};
-pub use driver::{Gradients, Pushed};
+pub use driver::{Gradients, Pushed, PushedRows};
+pub(crate) use history::LookedUp;
 pub use history::{Asked, Entry, History, Source, Told};
 pub use kept::Kept;
 pub use links::{Link, Node, Pace};
@@ -259,6 +260,7 @@ impl<'a> Cluster<'a> {
                     wishes.extend(further);
                 }
                 Wish::ThrownAway => {}
+                Wish::Lookup(..) => panic!("this run has no embedding tables"),
                 Wish::Give(shard, given) => {
                     panic!("{worker} gives {shard} something for no checkpoint: {given:?}")
                 }

@@ -13,6 +13,7 @@ use windlass_ps_core::store::Snapshot;
 use super::Cluster;
 use super::driver::{Gradients, Pushed};
 use super::history::History;
+use crate::tables::Contents;
 
 /// The outcome of a run.
 #[derive(Debug)]
@@ -108,6 +109,11 @@ impl Run {
             part.extend_from_slice(&whole[start..start + slice.len as usize]);
         }
         part
+    }
+
+    /// The final embedding tables of a sync run.
+    pub fn tables(&self) -> Vec<Contents> {
+        Contents::join(self.histories.iter().filter_map(|history| Some(history.final_tables.clone()?.1)))
     }
 
     /// Pushes that changed the model, on one shard.

@@ -7,6 +7,7 @@
 
 mod cohorts;
 mod federated;
+mod table;
 
 use std::collections::BTreeMap;
 
@@ -17,6 +18,7 @@ use windlass_common::wire::{Outcome, Record};
 
 pub use cohorts::of_cohorts;
 pub use federated::{Order, Weigh, federated};
+pub use table::TableOracle;
 
 use crate::problem::Problem;
 
@@ -83,6 +85,11 @@ impl Model {
                     let (mu, g) = (nesterov.mu as f32, decayed(w, g, nesterov.weight_decay));
                     *m = mu * *m + g;
                     w - rate * (g + mu * *m)
+                }
+                Optimizer::Adagrad(adagrad) => {
+                    let g = decayed(w, g, adagrad.weight_decay);
+                    *m += g * g;
+                    w - rate * g / (m.sqrt() + adagrad.epsilon as f32)
                 }
                 Optimizer::Adam(adam) => {
                     let g = decayed(w, g, adam.weight_decay);

@@ -19,7 +19,7 @@ pub struct Bowls {
     pub batch: u32,
 }
 
-fn mixed(a: u64, b: u64, c: u64) -> u64 {
+pub(super) fn mixed(a: u64, b: u64, c: u64) -> u64 {
     let mut x = a.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ b.wrapping_mul(0xd1b5_4a32_d192_ed03) ^ (c << 17);
     x ^= x >> 29;
     x = x.wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -27,7 +27,7 @@ fn mixed(a: u64, b: u64, c: u64) -> u64 {
 }
 
 /// A number from 0 to below 1 with 16 bits.
-fn share(bits: u64) -> f32 {
+pub(super) fn share(bits: u64) -> f32 {
     (bits & 0xffff) as f32 / 65_536.0
 }
 

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use windlass_common::embedding::TableSpec;
 use windlass_common::ids::{ClientId, ServerId, WorkerId};
 use windlass_common::optimizer::{Optimizer, Sgd};
 use windlass_common::plan::{
@@ -50,6 +51,8 @@ pub struct Config {
     pub parts: Vec<u64>,
     /// The problem to train on.
     pub problem: Bowls,
+    /// The model's embedding tables.
+    pub tables: Vec<TableSpec>,
     /// How long a step takes.
     pub compute: Compute,
     /// The properties of the links.
@@ -201,6 +204,7 @@ impl Config {
             evaluate_every: 1 << 40,
             parts: Vec::new(),
             problem: Bowls { is_long: false, variables: 6, batch: 1 },
+            tables: Vec::new(),
             compute: Compute { mean: 10_000, is_exponential: false, slow: None },
             network: Network { delay: (20, 50), jitter: 5, loss: 0, slow: Vec::new() },
             drift: 0,
@@ -299,7 +303,7 @@ impl Config {
                 fingerprint: "0".repeat(16),
                 schema: Default::default(),
             },
-            model: Model::new("simulated", self.problem.variables()),
+            model: Model { tables: self.tables.clone(), ..Model::new("simulated", self.problem.variables()) },
         };
         plan.check().unwrap_or_else(|e| panic!("{e}: {self}"));
         plan
@@ -407,6 +411,9 @@ impl fmt::Display for Config {
             write!(f, ", {clients} clients")?;
         }
         write!(f, ", {optimizer}, rate {}, target {target}, ", self.schedule.rate)?;
+        for table in &self.tables {
+            write!(f, "{table:?}, ")?;
+        }
         if !self.parts.is_empty() {
             write!(f, "done after {:?} steps, ", self.parts)?;
         }

@@ -111,6 +111,11 @@ impl World<'_> {
                     self.shard(server, shard, event);
                 }
             }
+            (Kind::Shard(_, shard), Message::Shard(shard::Event::Script(lookup))) => {
+                if let Place::Server(server) = self.net.ends_of(stream, way).1 {
+                    self.look_up(server, shard, lookup);
+                }
+            }
             (Kind::Feed(shard), message) => match (self.net.ends_of(stream, way).1, message) {
                 (Place::Server(server), Message::Told(told)) => {
                     self.standby_told(server, shard, stream, *told)

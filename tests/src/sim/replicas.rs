@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use windlass_common::embedding::{TableCopies, Tables};
 use windlass_common::ids::{Lineage, ServerId, ShardId};
+use windlass_common::plan::Plan;
 use windlass_common::wire::{LogEntry, Replicas, Report};
 use windlass_ps_core::coordinator::Copy;
 use windlass_ps_core::replica::{Gate, Refused, Standby};
@@ -43,6 +45,8 @@ pub(crate) struct Told {
     pub(crate) number: u64,
     pub(crate) log_entry: LogEntry,
     pub(crate) floats: Brought,
+    /// They share their rows with the primary's tables until the entry arrives.
+    pub(crate) tables: Tables,
     /// How much the standby was told in this lineage.
     pub(crate) count: u64,
     /// The digest of the primary after this entry, if it is known.
@@ -67,6 +71,13 @@ fn end_to_end(floats: LoggedFloats<Brought>) -> Brought {
             Brought::Floats(pieces.iter().flat_map(|piece| piece.iter().copied()).collect())
         }
     }
+}
+
+/// Rebuilds tables from the blocks in which they are sent.
+fn received(plan: &Plan, shard: ShardId, tables: &Tables) -> Tables {
+    let mut copies = TableCopies::new(plan, shard);
+    tables.blocks().for_each(|(id, block)| copies.add(id, block).expect("a primary's blocks are valid"));
+    copies.take()
 }
 
 impl World<'_> {
@@ -125,7 +136,7 @@ impl World<'_> {
         self.act_on(server, id, told, effects);
     }
 
-    fn history(&mut self, lineage: Lineage, id: ShardId) -> &mut crate::cluster::History {
+    pub(super) fn history(&mut self, lineage: Lineage, id: ShardId) -> &mut crate::cluster::History {
         let era = self.eras.get_mut(&lineage).expect("every lineage has a history");
         &mut era.histories[id.index()]
     }
@@ -141,7 +152,11 @@ impl World<'_> {
             line.full = Some(number);
         }
         if let Some(stream) = line.stream {
-            let told = Told { lineage, number, log_entry, floats: end_to_end(floats), count, digest };
+            let tables = match &floats {
+                LoggedFloats::WithTables(_, tables) => tables.clone(),
+                _ => Tables::default(),
+            };
+            let told = Told { lineage, number, log_entry, floats: end_to_end(floats), tables, count, digest };
             self.send(stream, UP, Message::Told(Box::new(told)));
         }
     }
@@ -170,7 +185,7 @@ impl World<'_> {
                     number,
                     told.log_entry,
                     told.floats,
-                    Default::default(),
+                    received(plan, id, &told.tables),
                 );
                 taken.map_err(|refused| match refused {
                     Refused::Entry(error) => panic!("{id} on s{}: the copy cannot follow: {error}", server.0),
@@ -214,7 +229,7 @@ impl World<'_> {
             told.number,
             told.log_entry,
             told.floats,
-            Default::default(),
+            told.tables,
         );
         let is_fenced = matches!(taken, Err(Refused::Lineage { .. }));
         assert!(is_fenced, "the standby of {id} is told by lineage {} and answers {taken:?}", told.lineage);

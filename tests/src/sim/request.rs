@@ -10,6 +10,7 @@ use windlass_ps_core::{SessionId, coordinator};
 use super::network::{Place, UP};
 use super::worker::Phase;
 use super::{Happening, World};
+use crate::cluster::Brought;
 use crate::cluster::driver::{State, Wish};
 use crate::cluster::links::Message;
 
@@ -51,18 +52,15 @@ impl World<'_> {
         for wish in wishes {
             match wish {
                 Wish::Request(shard, request) => {
-                    let stream = self.seat(worker).streams[shard.index()];
                     if let Some((push, _)) = &request.push {
                         self.seat(worker).last_push = Some(push.sequence);
                     }
-                    let now = self.now;
-                    self.seat(worker).heard[shard.index()] = now;
                     has_asked = true;
-                    if self.is_open(stream) {
-                        self.send(stream, UP, Message::Shard(shard::Event::Request(request)));
-                    } else {
-                        is_broken = true;
-                    }
+                    is_broken |= !self.ask_shard(worker, shard, shard::Event::Request(request));
+                }
+                Wish::Lookup(shard, lookup) => {
+                    has_asked = true;
+                    is_broken |= !self.ask_shard(worker, shard, shard::Event::Script(lookup));
                 }
                 Wish::Give(shard, given) => {
                     let stream = self.seat(worker).streams[shard.index()];
@@ -121,6 +119,17 @@ impl World<'_> {
         {
             self.broken(worker);
         }
+    }
+
+    /// Sends a request to a shard. Returns false if its stream is broken.
+    fn ask_shard(&mut self, worker: WorkerId, shard: ShardId, request: shard::Event<Brought>) -> bool {
+        let stream = self.seat(worker).streams[shard.index()];
+        self.seat(worker).heard[shard.index()] = self.now;
+        let is_open = self.is_open(stream);
+        if is_open {
+            self.send(stream, UP, Message::Shard(request));
+        }
+        is_open
     }
 
     fn leave(&mut self, worker: WorkerId, finished: bool, steps: u64) {

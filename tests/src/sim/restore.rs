@@ -483,6 +483,7 @@ mod tests {
             computed: gradient.clone(),
             encoded: gradient.clone(),
             gradient,
+            rows: Vec::new(),
             bases: Vec::new(),
             work,
             step,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use windlass_common::embedding::{RecordKind, Table, Tables};
 use windlass_common::ids::{Lineage, ServerId, ShardId};
 use windlass_common::layout::Layout;
 use windlass_common::optimizer::State;
@@ -71,10 +72,28 @@ impl Whole {
                 state,
                 slices,
                 residuals: self.residuals_for(placement, ShardId(shard)),
+                tables: self.tables_for(placement.shards(), ShardId(shard)),
                 ..Image::default()
             }
         };
         (0..placement.shards()).map(image).collect()
+    }
+
+    /// Collects another shard's part of the embedding tables from the records of all parts.
+    fn tables_for(&self, shards: u32, shard: ShardId) -> Tables {
+        let tables = self.images[0].tables.iter().map(|(id, first)| {
+            let spec = first.spec();
+            let mut table =
+                Table::new(spec.clone(), spec.buckets_of(shard, shards), first.seed(), first.step());
+            for image in &self.images {
+                let part = image.tables.get(id).expect("every shard has a part of each table");
+                for kind in [RecordKind::Row, RecordKind::Candidate] {
+                    part.records(kind).for_each(|words| table.insert(kind, &words));
+                }
+            }
+            (id, table)
+        });
+        tables.collect()
     }
 
     /// Cuts the residuals for another shard.

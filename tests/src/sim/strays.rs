@@ -20,6 +20,7 @@ impl World<'_> {
             let position = self.plan.goal().position(snapshot.step, snapshot.examples);
             let point = self.net.below(position / self.config.evaluate_every + 3);
             self.shard(server, shard, shard::Event::PullSnapshot { session, point });
+            self.evaluate_rows(server, shard, point);
         }
         let mut copy = None;
         let is_pausing = self.local_shard(server, shard).is_some_and(|local| local.is_pausing);

@@ -286,6 +286,7 @@ impl World<'_> {
         let mut driver = match seat.driver.take() {
             Some(driver) => {
                 self.counts.add("joined again", 1);
+                self.counts.add("lookups retried", driver.is_looking_up().into());
                 if driver.lineage() != lineage {
                     self.counts.add("workers went back", 1);
                 }

@@ -82,7 +82,11 @@ impl Driver {
         let bases = self.versions[buffer].clone();
         let before = self.computing.replace(Computing { step, buffer, bases, is_in_vain: false });
         assert!(before.is_none(), "{} computes one gradient at a time: {before:?}", self.id);
-        wishes.push(Wish::Compute);
+        if self.plan.has_tables() {
+            self.look_up(step, wishes);
+        } else {
+            wishes.push(Wish::Compute);
+        }
     }
 
     /// Ends the present computation, and pushes the gradient unless the push before has not been answered
@@ -155,14 +159,11 @@ impl Driver {
         wishes: &mut Vec<Wish>,
     ) {
         let Computed { step, bases, work, pull } = computed;
-        assert_eq!(step, self.core.step(), "{} pushes what it has computed for another step", self.id);
         if self.has_diverged(work) {
             self.state = State::Diverged;
             wishes.push(Wish::Abort { reason: format!("{}: the training diverged", self.id) });
             return;
         }
-        self.steps += 1;
-        self.last = Some(step);
         std::mem::swap(&mut self.result, &mut self.gradient);
         let computed = self.gradient.clone();
         self.encode(work.client);
@@ -173,9 +174,16 @@ impl Driver {
             _ => None,
         });
         effects.extend(sent);
-        let key = (self.id, self.incarnation, sequence.expect("a push is sent to every shard"));
+        let Some(sequence) = sequence else {
+            assert!(self.plan.has_tables(), "only a worker that rejoined during a lookup drops its push");
+            return wishes.push(Wish::ThrownAway);
+        };
+        assert_eq!(step, self.core.step(), "{} pushes what it has computed for another step", self.id);
+        self.steps += 1;
+        self.last = Some(step);
+        let (key, rows) = ((self.id, self.incarnation, sequence), std::mem::take(&mut self.rows));
         let (encoded, gradient, process) = (self.gradient.clone(), self.sent.clone(), self.process);
-        let pushed = Pushed { computed, encoded, gradient, bases, work, step, process };
+        let pushed = Pushed { computed, encoded, gradient, rows, bases, work, step, process };
         let before = gradients.insert(key, pushed);
         assert_eq!(before, None, "a life computes each push once: {key:?}");
         if self.in_flight > 1 {

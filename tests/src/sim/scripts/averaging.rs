@@ -7,6 +7,7 @@ use windlass_worker_core::collective::{Collective, Compressor, Gathered, InPlace
 
 use super::client::Client;
 use super::oracle::{Action, Operation, Oracle};
+use super::rows::check_downloads;
 use crate::audit::assert_same;
 use crate::pieces::lend;
 
@@ -46,7 +47,7 @@ pub(super) async fn run(mut client: Client<'_>, oracle: &Oracle) {
         client.set_training(true);
         for (index, operation) in oracle.operations.iter().enumerate().skip(start) {
             if operation.training == training && operation.participants.contains(&rank) {
-                perform(&mut client, index, operation, &mut compressor).await;
+                perform(&mut client, oracle, index, &mut compressor).await;
             }
         }
         let (expected, longest) = (oracle.after_training(training), lengths.iter().max());
@@ -59,6 +60,7 @@ pub(super) async fn run(mut client: Client<'_>, oracle: &Oracle) {
         client.pass(Stage::of_training(training as u32)).await;
         if !is_skipped {
             assert_same(&client.fetch().await.0, &expected.parameters, "the parameters after a training");
+            check_downloads(&mut client, &expected.tables).await;
         }
         let idle = client.gather(&[rank.0 as u8], None).await.expect("idle workers make calls");
         assert_eq!(idle.contributions.len(), lengths.len(), "every idle worker takes part");
@@ -69,10 +71,14 @@ pub(super) async fn run(mut client: Client<'_>, oracle: &Oracle) {
     client.end((config.plan.seed / 3 + u64::from(rank.0)) % 3).await;
 }
 
-async fn perform(client: &mut Client<'_>, index: usize, operation: &Operation, compressor: &mut Compressor) {
+async fn perform(client: &mut Client<'_>, oracle: &Oracle, index: usize, compressor: &mut Compressor) {
+    let operation = &oracle.operations[index];
     let Operation { participants, action, after, .. } = operation;
     let (rank, first, last) = (client.rank, participants[0], participants[participants.len() - 1]);
     let place = participants.iter().position(|&worker| worker == rank).expect("it takes part");
+    if let Some(rows) = &operation.rows {
+        rows.perform(client, place, oracle.before(index)).await;
+    }
     let (gathered, expected): (Gathered, Vec<Vec<u8>>) = match action {
         Action::Mean { inputs, work, mean } => {
             let note = |worker: &WorkerId| vec![index as u8; worker.index() * index % 5];

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use windlass_common::blob::{Blob, even_part};
+use windlass_common::embedding::Tables;
 use windlass_common::ids::{ClientId, GroupId, ShardId, Stage, Step, WorkerId};
 use windlass_common::slice_map::SliceMap;
 use windlass_common::wire::{
@@ -256,7 +257,10 @@ impl<'a> Client<'a> {
     }
 
     /// Sends one request to each shard on a new stream, again if that breaks. Returns the replies.
-    async fn ask_shards(&mut self, request: impl Fn(&Self, ShardId) -> ScriptRequestKind) -> Vec<Reply> {
+    pub(super) async fn ask_shards(
+        &mut self,
+        request: impl Fn(&Self, ShardId) -> ScriptRequestKind,
+    ) -> Vec<Reply> {
         let mut replies = Vec::from_iter(self.calls.iter().map(|_| None));
         let mut streams = BTreeMap::new();
         let mut unsent = Vec::from_iter((0..replies.len() as u32).map(ShardId));
@@ -291,6 +295,15 @@ impl<'a> Client<'a> {
     }
 
     pub(super) async fn publish(&mut self, values: &[f32], state: Option<&[u8]>) {
+        self.publish_with_tables(values, state, &Tables::default()).await;
+    }
+
+    pub(super) async fn publish_with_tables(
+        &mut self,
+        values: &[f32],
+        state: Option<&[u8]>,
+        tables: &Tables,
+    ) {
         let (number, shards) = (self.requests + 1, self.calls.len() as u32);
         let upload = |client: &Self, shard: ShardId| {
             let slices = client
@@ -306,7 +319,10 @@ impl<'a> Client<'a> {
                 number,
                 slices: slices.collect(),
                 state: state.map(part),
-                tables: Default::default(),
+                tables: tables
+                    .iter()
+                    .map(|(id, table)| (id, table.part(table.spec().buckets_of(shard, shards))))
+                    .collect(),
             })
         };
         let Reply::Uploaded { counts } = self.ask_shards(upload).await.remove(0) else {

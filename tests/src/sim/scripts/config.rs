@@ -12,6 +12,7 @@ use windlass_common::rng::{Purpose, Rng};
 use windlass_worker_core::collective::Chunking;
 
 use crate::cluster::{constant, fedavg, local};
+use crate::sim::draw_tables;
 
 /// A run of scripts, and what goes wrong in it.
 #[derive(Clone, Debug)]
@@ -77,6 +78,14 @@ impl Config {
             kills: pick(rng, &[0, 0, 1, 3]),
             requests_checkpoints: rng.below(3) == 0,
         }
+    }
+
+    /// The [drawn](Self::drawn) run with embedding tables and without codecs, if it is an averaging run.
+    pub fn drawn_with_tables(seed: u64) -> Option<Self> {
+        let mut config = Some(Self::drawn(seed)).filter(|config| config.plan.is_averaging())?;
+        (config.plan.model.tables, config.plan.codecs) = (draw_tables(seed), Codecs::default());
+        config.plan.check().expect("a drawn plan is valid");
+        Some(config)
     }
 
     /// The number of elements in each variable.
@@ -186,6 +195,7 @@ impl fmt::Display for Config {
             codecs.push,
             codecs.pull,
             checkpoints.every,
-        )
+        )?;
+        plan.model.tables.iter().try_for_each(|table| write!(f, ", {table:?}"))
     }
 }

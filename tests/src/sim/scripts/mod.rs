@@ -9,6 +9,7 @@ mod client;
 mod config;
 mod oracle;
 mod pushing;
+mod rows;
 mod world;
 
 pub use config::Config;

@@ -6,6 +6,8 @@ use windlass_common::plan::Codecs;
 use windlass_common::rng::{Purpose, Rng};
 
 use super::config::{Config, pick, rng};
+use super::rows::RowAction;
+use crate::oracle::TableOracle;
 
 /// One collective operation, with every participant's input in order of rank.
 #[derive(Clone, Debug)]
@@ -34,6 +36,7 @@ pub(super) enum Action {
 pub(super) struct Operation {
     pub(super) training: usize,
     pub(super) participants: Vec<WorkerId>,
+    pub(super) rows: Option<RowAction>,
     pub(super) action: Action,
     /// Whether the script follows the signals of this call, and whether it publishes its state without any.
     pub(super) follows_signals: bool,
@@ -45,6 +48,7 @@ pub(super) struct Operation {
 #[derive(Clone, Debug)]
 pub(super) struct Progress {
     pub(super) parameters: Vec<f32>,
+    pub(super) tables: Vec<TableOracle>,
     pub(super) steps: u64,
     pub(super) examples: u64,
 }
@@ -59,7 +63,12 @@ pub(super) struct Oracle {
 impl Oracle {
     pub(super) fn new(config: &Config) -> Self {
         let (rng, elements) = (&mut rng(config.plan.seed, 1), config.tensors().iter().sum());
-        let initial = Progress { parameters: vec![0.0; elements], steps: 0, examples: 0 };
+        let initial = Progress {
+            parameters: vec![0.0; elements],
+            tables: TableOracle::all_of(&config.plan),
+            steps: 0,
+            examples: 0,
+        };
         let (mut operations, mut progress) = (Vec::new(), initial.clone());
         for (training, lengths) in config.lengths.iter().enumerate().filter(|_| config.plan.is_averaging()) {
             let mut feedback = vec![(0, vec![0.0; elements]); lengths.len()];
@@ -74,10 +83,21 @@ impl Oracle {
                     _ => step(config, rng, &participants, &mut feedback, &mut progress),
                 };
                 let (follows_signals, publishes_state) = (rng.below(5) > 0, rng.below(10) == 0);
+                let has_rows =
+                    config.plan.has_tables() && matches!(action, Action::Mean { work: Some(_), .. });
+                let rows = has_rows.then(|| {
+                    RowAction::draw(
+                        &config.plan,
+                        operations.len() as u64,
+                        &participants,
+                        &mut progress.tables,
+                    )
+                });
                 let after = progress.clone();
                 operations.push(Operation {
                     training,
                     participants,
+                    rows,
                     action,
                     follows_signals,
                     publishes_state,

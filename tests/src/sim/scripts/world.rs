@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Waker};
 
+use windlass_common::embedding::Tables;
 use windlass_common::ids::{Lineage, RunId, ServerId, ShardId, WorkerId};
 use windlass_common::rng::Rng;
 use windlass_common::slice_map::SliceMap;
@@ -18,6 +19,7 @@ use windlass_ps_core::{SessionId, Time};
 use super::client::{Client, Incoming, Mailbox, Notes, Outgoing};
 use super::config::{Config, pick, rng};
 use super::oracle::Oracle;
+use super::rows::assert_tables;
 use super::{averaging, pushing};
 use crate::audit::assert_same;
 use crate::sim::Counts;
@@ -80,7 +82,7 @@ pub(super) struct World<'a> {
     /// Whether a worker, or else a server, has been killed in this lineage of an averaging run.
     killed_worker: Option<bool>,
     recorded_examples: u64,
-    results: BTreeMap<ShardId, Vec<SliceValues>>,
+    results: BTreeMap<ShardId, (Vec<SliceValues>, Tables)>,
     is_over: bool,
 }
 
@@ -374,8 +376,8 @@ impl<'a> World<'a> {
                     );
                     continue;
                 }
-                shard::Effect::Final { snapshot, partial, .. } => {
-                    self.results.insert(id, snapshot.values().cloned().collect());
+                shard::Effect::Final { snapshot, tables, partial } => {
+                    self.results.insert(id, (snapshot.values().cloned().collect(), tables));
                     Report::Final {
                         version: snapshot.version,
                         examples: snapshot.examples,
@@ -457,6 +459,11 @@ impl<'a> World<'a> {
             &expected.parameters,
             &format!("checkpoint {number} and its state"),
         );
+        assert_tables(
+            images.values().map(|image| &image.tables),
+            &expected.tables,
+            "the tables of a checkpoint",
+        );
         let counts = images.values().map(|image| (image.state.steps(), image.state.examples.0));
         for found in counts.chain([(run.steps, run.examples.0)]) {
             assert_eq!(
@@ -468,7 +475,7 @@ impl<'a> World<'a> {
     }
 
     fn check_result(&self) {
-        let parameters = self.join_slices(self.results.values().cloned());
+        let parameters = self.join_slices(self.results.values().map(|(slices, _)| slices.clone()));
         if !self.config.plan.is_averaging() {
             let notes = self.notes.borrow();
             let fetched = notes.results.get(&(self.config.lengths.len() - 1));
@@ -480,6 +487,7 @@ impl<'a> World<'a> {
         let (expected, status) =
             (self.oracle.before(self.oracle.operations.len()), self.coordinator.status());
         assert_same(&parameters, &expected.parameters, "the final model");
+        assert_tables(self.results.values().map(|(_, tables)| tables), &expected.tables, "the final tables");
         assert_eq!(
             (status.steps, status.examples.0),
             (expected.steps, expected.examples),

@@ -1,0 +1,175 @@
+//! Defines an embedding table by two ordered maps, from which ids are removed as soon as they expire.
+//!
+//! From the code under test it takes only the initial rows and the bucket of an id.
+
+use std::collections::BTreeMap;
+
+use windlass_common::embedding::{RowOptimizer, TableSpec};
+use windlass_common::optimizer::{Optimizer, Sgd};
+use windlass_common::plan::Plan;
+use windlass_common::wire::RowGradients;
+
+use super::{Model, decayed};
+use crate::audit::bits;
+use crate::sim::Counts;
+use crate::tables::{Contents, RowContents};
+
+/// An embedding table that one process trains.
+#[derive(Clone, Debug)]
+pub struct TableOracle {
+    /// How often rows were created, admitted, expired and evicted.
+    pub counts: Counts,
+    spec: TableSpec,
+    seed: u64,
+    step: u64,
+    /// Each row, with the step of its last update.
+    rows: BTreeMap<u64, (Row, u64)>,
+    /// The number of steps that contained each id, and the last of them.
+    candidates: BTreeMap<u64, (u64, u64)>,
+}
+
+impl TableOracle {
+    /// An empty table.
+    pub fn new(spec: &TableSpec, seed: u64) -> Self {
+        let (rows, candidates, counts) = Default::default();
+        Self { counts, spec: spec.clone(), seed, step: 0, rows, candidates }
+    }
+
+    /// The tables of a plan, before the first step.
+    pub fn all_of(plan: &Plan) -> Vec<Self> {
+        plan.model.tables.iter().map(|spec| Self::new(spec, spec.default_seed(plan.seed))).collect()
+    }
+
+    /// The rows of these ids, end to end.
+    pub fn lookup(&self, ids: &[u64]) -> Vec<f32> {
+        let mut rows = vec![0.0; ids.len() * self.spec.dim as usize];
+        for (&id, out) in ids.iter().zip(rows.chunks_mut(self.spec.dim as usize)) {
+            match self.rows.get(&id) {
+                Some((row, _)) => out.copy_from_slice(&row.model.values),
+                None => self.spec.fill_initial(self.seed, id, out),
+            }
+        }
+        rows
+    }
+
+    /// The weighted sum of the workers' gradients for each id. Each worker first sums those of its repeated ids.
+    pub fn sum(&self, workers: &[(&RowGradients, f32)]) -> BTreeMap<u64, Vec<f32>> {
+        let mut sums = BTreeMap::new();
+        for (rows, weight) in workers {
+            let mut own = BTreeMap::new();
+            for (&id, gradient) in rows.ids.iter().zip(rows.gradients.chunks(self.spec.dim as usize)) {
+                accumulate(&mut own, id, gradient, 1.0);
+            }
+            own.iter().for_each(|(&id, gradient)| accumulate(&mut sums, id, gradient, *weight));
+        }
+        sums
+    }
+
+    /// Takes one step.
+    pub fn step(&mut self, gradients: &BTreeMap<u64, Vec<f32>>, rate: f32) {
+        self.step += 1;
+        for (&id, gradient) in gradients {
+            if let Some(mut row) = self.rows.remove(&id).map(|(row, _)| row).or_else(|| self.admit(id)) {
+                row.step(self.spec.optimizer, gradient, rate);
+                self.rows.insert(id, (row, self.step));
+            }
+        }
+        self.counts.add("rows expired", expire(&mut self.rows, &self.spec, self.step));
+        self.counts.add("candidates expired", expire(&mut self.candidates, &self.spec, self.step));
+        self.counts.add("rows evicted", evict(&mut self.rows, &self.spec));
+        self.counts.add("candidates evicted", evict(&mut self.candidates, &self.spec));
+    }
+
+    fn admit(&mut self, id: u64) -> Option<Row> {
+        let count = 1 + self.candidates.remove(&id).map_or(0, |(count, _)| count);
+        if count < u64::from(self.spec.admit_after) {
+            self.candidates.insert(id, (count, self.step));
+            return None;
+        }
+        self.counts.add("candidates admitted", u64::from(count > 1));
+        let (optimizer, counter) = match self.spec.optimizer {
+            RowOptimizer::Sgd(sgd) => (Optimizer::Sgd(sgd), "rows with sgd"),
+            RowOptimizer::Adagrad(adagrad) => (Optimizer::Adagrad(adagrad), "rows with adagrad"),
+            RowOptimizer::RowAdagrad(adagrad) => {
+                (Optimizer::Sgd(Sgd { weight_decay: adagrad.weight_decay }), "rows with row-adagrad")
+            }
+            RowOptimizer::Adam(adam) => (Optimizer::Adam(adam), "rows with adam"),
+        };
+        self.counts.add(counter, 1);
+        Some(Row { model: Model::new(self.lookup(&[id]), optimizer), squares: 0.0 })
+    }
+
+    /// What a checkpoint must hold of this table.
+    pub fn contents(&self) -> Contents {
+        let has_steps = self.spec.expire_after.is_some() || self.spec.max_rows.is_some();
+        let rows = self.rows.iter().map(|(&id, (row, last_step))| {
+            let (weights, state) = (bits(&row.model.values), bits(&row.state(self.spec.optimizer)));
+            (id, RowContents { weights, state, last_step: has_steps.then_some(*last_step) })
+        });
+        Contents {
+            seed: self.seed,
+            step: self.step,
+            rows: rows.collect(),
+            candidates: self.candidates.clone(),
+        }
+    }
+}
+
+/// A row is a model with its own optimizer.
+#[derive(Clone, Debug)]
+struct Row {
+    model: Model,
+    /// The accumulator of row-wise Adagrad, which is SGD with a learning rate per row.
+    squares: f32,
+}
+
+impl Row {
+    fn step(&mut self, optimizer: RowOptimizer, gradient: &[f32], mut rate: f32) {
+        if let RowOptimizer::RowAdagrad(adagrad) = optimizer {
+            let slopes =
+                self.model.values.iter().zip(gradient).map(|(&w, &g)| decayed(w, g, adagrad.weight_decay));
+            self.squares += slopes.fold(0.0, |sum, g| sum + g * g) / gradient.len() as f32;
+            rate /= self.squares.sqrt() + adagrad.epsilon as f32;
+        }
+        self.model.step(gradient, rate);
+    }
+
+    fn state(&self, optimizer: RowOptimizer) -> Vec<f32> {
+        let model = &self.model;
+        match optimizer {
+            RowOptimizer::Sgd(_) => Vec::new(),
+            RowOptimizer::Adagrad(_) => model.vector(0).to_vec(),
+            RowOptimizer::RowAdagrad(_) => vec![self.squares],
+            RowOptimizer::Adam(_) => [model.vector(0), model.vector(1), &[model.updates() as f32]].concat(),
+        }
+    }
+}
+
+fn accumulate(sums: &mut BTreeMap<u64, Vec<f32>>, id: u64, gradient: &[f32], weight: f32) {
+    // Unlike 0.0, -0.0 does not change the sign of a zero that is added to it.
+    let sum = sums.entry(id).or_insert_with(|| vec![-0.0; gradient.len()]);
+    sum.iter_mut().zip(gradient).for_each(|(sum, g)| *sum += weight * g);
+}
+
+/// Removes and counts the ids that have expired.
+fn expire<T>(entries: &mut BTreeMap<u64, (T, u64)>, spec: &TableSpec, step: u64) -> u64 {
+    let Some(steps) = spec.expire_after else { return 0 };
+    entries.extract_if(.., |_, (_, last_step)| step - *last_step >= steps).count() as u64
+}
+
+/// Shrinks each bucket that is over its limit to 15/16 of it, oldest ids first. Returns the number removed.
+fn evict<T>(entries: &mut BTreeMap<u64, (T, u64)>, spec: &TableSpec) -> u64 {
+    let Some(max_rows) = spec.max_rows else { return 0 };
+    let mut by_age = Vec::from_iter(
+        entries.iter().map(|(&id, (_, last_step))| (u64::from(spec.bucket_of(id)), *last_step, id)),
+    );
+    by_age.sort_unstable();
+    let limit_below = |bucket: u64| (max_rows * bucket / u64::from(spec.bucket_count())) as usize;
+    for bucket in by_age.chunk_by(|a, b| a.0 == b.0) {
+        let limit = limit_below(bucket[0].0 + 1) - limit_below(bucket[0].0);
+        if bucket.len() > limit {
+            bucket.iter().rev().skip(limit - limit / 16).for_each(|(.., id)| drop(entries.remove(id)));
+        }
+    }
+    (by_age.len() - entries.len()) as u64
+}

@@ -1,0 +1,63 @@
+//! Poses batches for embedding tables. Their ids are skewed and repeat, and their gradients depend on the rows.
+
+use windlass_common::ids::{Step, TableId, WorkerId};
+use windlass_common::plan::Plan;
+use windlass_common::wire::RowGradients;
+
+use super::bowls::{mixed, share};
+
+const DISTINCT_IDS: u64 = 32;
+const BATCH_IDS_MAX: u64 = 8;
+
+/// The ids that one worker uses from one table in one step.
+#[derive(Clone, Debug)]
+pub struct RowBatch {
+    /// The table.
+    pub table: TableId,
+    /// The ids, in any order.
+    pub ids: Vec<u64>,
+    dim: usize,
+    key: u64,
+}
+
+impl RowBatch {
+    /// The batches of a worker's step. Now and then it does not use a table at all.
+    pub fn of_step(plan: &Plan, worker: WorkerId, step: Step) -> Vec<Self> {
+        let batches = (0..).zip(&plan.model.tables).map(|(table, spec)| {
+            let key = mixed(plan.seed << 8 | u64::from(worker.0), step.0, u64::from(table));
+            let skewed = |place| {
+                id((share(mixed(key, place, 1)) * share(mixed(key, place, 2)) * DISTINCT_IDS as f32) as u64)
+            };
+            let ids = (0..key % (BATCH_IDS_MAX + 1)).map(skewed).collect();
+            Self { table: TableId(table), ids, dim: spec.dim as usize, key }
+        });
+        batches.filter(|batch| !batch.key.is_multiple_of(7)).collect()
+    }
+
+    /// Every id that a batch can contain, in ascending order.
+    pub fn all_ids() -> Vec<u64> {
+        let mut ids = Vec::from_iter((0..DISTINCT_IDS).map(id));
+        ids.sort_unstable();
+        ids
+    }
+
+    /// The gradients at these rows. Each also depends on the next row, which another shard may own. They are clipped,
+    /// so that no run diverges. Only the first table uses the learning rate of the dense parameters.
+    pub fn gradients(&self, rows: &[f32]) -> RowGradients {
+        let gradient = |at: usize| {
+            let (bits, next) = (mixed(self.key, at as u64, 3), rows[(at + self.dim) % rows.len()]);
+            (0.1 + share(bits >> 16)) * (rows[at] + 0.3 * next - (4.0 * share(bits) - 2.0)).clamp(-4.0, 4.0)
+        };
+        RowGradients {
+            table: self.table,
+            rate: (self.table.0 > 0).then(|| 0.01 + 0.2 * share(self.key)),
+            ids: self.ids.clone(),
+            gradients: (0..rows.len()).map(gradient).collect(),
+        }
+    }
+}
+
+/// The ids include 0 and the largest, and some differ only in their upper half.
+fn id(index: u64) -> u64 {
+    [index / 3, u64::MAX - index / 3, index << 40][index as usize % 3]
+}

@@ -1,0 +1,87 @@
+//! Holds the contents of embedding tables bit for bit, so that they can be compared.
+
+use std::collections::BTreeMap;
+
+use windlass_common::embedding::{Columns, RecordKind, Table, Tables};
+
+use crate::audit::bits;
+
+/// Everything that determines how a table, or a shard's part of it, continues to train.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Contents {
+    /// The seed of the initial rows.
+    pub seed: u64,
+    /// The number of updates.
+    pub step: u64,
+    /// The rows by id.
+    pub rows: BTreeMap<u64, RowContents>,
+    /// The count and the last step of each id that waits for admission.
+    pub candidates: BTreeMap<u64, (u64, u64)>,
+}
+
+/// One row.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RowContents {
+    /// The bits of its weights.
+    pub weights: Vec<u32>,
+    /// The bits of its optimizer state.
+    pub state: Vec<u32>,
+    /// The step of its last update, if the table has expiry or a row limit.
+    pub last_step: Option<u64>,
+}
+
+impl Contents {
+    /// What a checkpoint would hold of a table.
+    ///
+    /// # Panics
+    /// If the table counts other records than it yields.
+    pub fn of(table: &Table) -> Self {
+        let (layout, mut columns) = (table.spec().layout(), Columns::default());
+        let kinds = [RecordKind::Row, RecordKind::Candidate];
+        for kind in kinds {
+            table.records(kind).for_each(|words| columns.extend(layout, kind, &words));
+        }
+        let row = |index: usize| RowContents {
+            weights: bits(&columns.weight[index * layout.dim..][..layout.dim]),
+            state: bits(&columns.optimizer_state[index * layout.state..][..layout.state]),
+            last_step: columns.last_step.get(index).copied(),
+        };
+        let rows = BTreeMap::from_iter(columns.ids.iter().enumerate().map(|(index, &id)| (id, row(index))));
+        let candidates = BTreeMap::from_iter(
+            columns.candidates.iter().map(|&[id, count, last_step]| (id, (count, last_step))),
+        );
+        assert_eq!(
+            kinds.map(|kind| table.count(kind) as usize),
+            [rows.len(), candidates.len()],
+            "the numbers of rows and candidates"
+        );
+        Self { seed: table.seed(), step: table.step(), rows, candidates }
+    }
+
+    /// The contents of each table.
+    pub fn all_of(tables: &Tables) -> Vec<Self> {
+        tables.iter().map(|(_, table)| Self::of(table)).collect()
+    }
+
+    /// Joins the shards' parts of each table.
+    ///
+    /// # Panics
+    /// If the parts are of different steps, or two have the same row.
+    pub fn join(mut shards: impl Iterator<Item = Vec<Self>>) -> Vec<Self> {
+        let mut tables = shards.next().unwrap_or_default();
+        for parts in shards {
+            assert_eq!(parts.len(), tables.len(), "every shard has a part of each table");
+            for (whole, part) in tables.iter_mut().zip(parts) {
+                assert_eq!(
+                    (whole.seed, whole.step),
+                    (part.seed, part.step),
+                    "the seed and step of two shards"
+                );
+                assert!(part.rows.keys().all(|id| !whole.rows.contains_key(id)), "a row has two owners");
+                whole.rows.extend(part.rows);
+                whole.candidates.extend(part.candidates);
+            }
+        }
+        tables
+    }
+}
