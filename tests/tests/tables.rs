@@ -1,0 +1,213 @@
+//! Runs with embedding tables that must be bitwise identical to each other, or to the oracle.
+
+use windlass_common::embedding::{RowOptimizer, Table, TableSpec, sum_duplicates};
+use windlass_common::ids::{ServerId, ShardId, Step, TableId, WorkerId};
+use windlass_common::layout::{Initial, Variable};
+use windlass_common::optimizer::{Adagrad, Optimizer, Sgd};
+use windlass_common::plan::{Checkpoints, Every, Mode, Plan};
+use windlass_common::rng::{Purpose, Rng};
+use windlass_common::wire::{RowGradients, Stop};
+use windlass_tests::audit::assert_same;
+use windlass_tests::cluster::{self, Run};
+use windlass_tests::oracle::TableOracle;
+use windlass_tests::problem::{Bowls, Problem, RowBatch};
+use windlass_tests::seeds::{all_seeds, seeds};
+use windlass_tests::sim::{
+    Compute, Config, Counts, Fault, Launcher, Network, What, draw_tables, play_from, verified,
+};
+use windlass_tests::tables::Contents;
+
+const LIFECYCLE: [&str; 5] =
+    ["candidates admitted", "candidates expired", "candidates evicted", "rows expired", "rows evicted"];
+
+/// A sync run of 3 workers and 24 steps, with one shard per server and a checkpoint every other step.
+fn sync(seed: u64, servers: u32) -> Config {
+    Config {
+        servers,
+        tables: draw_tables(seed),
+        checkpoints: Checkpoints { every: Every::Steps(2), adaptive: false, keep: 1000 },
+        server_restarts: Some((50_000, 2_000_000)),
+        launcher: Launcher { restarts: 1000, after: (50_000, 500_000), tells: false },
+        compute: Compute { mean: 200_000, is_exponential: true, slow: None },
+        shard_tick: 100_000,
+        ..Config::new(seed, Mode::Sync { backup: 0 }, 3, 180)
+    }
+}
+
+#[track_caller]
+fn assert_identical(found: &Run, expected: &Run, config: &Config) {
+    assert_eq!((&found.stop, found.tables().len()), (&Stop::Completed, config.tables.len()), "{config}");
+    assert_same(&found.values, &expected.values, &config.to_string());
+    assert_eq!(found.tables(), expected.tables(), "{config}");
+}
+
+#[track_caller]
+fn assert_happened(counts: &Counts, events: &[&str]) {
+    for what in events {
+        assert!(counts.of(what) > 0 || !all_seeds(), "{what} never happened: {counts}");
+    }
+}
+
+/// Asserts that a change to the run on each of these numbers of servers does not affect its result.
+fn assert_unaffected(servers: &[u32], change: impl Fn(Config) -> Config) -> Counts {
+    let mut counts = Counts::default();
+    for seed in seeds(20) {
+        let expected = verified(&sync(seed, 1), false).run;
+        for config in servers.iter().map(|&servers| change(sync(seed, servers))) {
+            let played = verified(&config, false);
+            assert_identical(&played.run, &expected, &config);
+            counts.merge(&played.counts);
+        }
+    }
+    assert_happened(&counts, &LIFECYCLE);
+    counts
+}
+
+/// Kills each worker several times, and a server in between.
+fn with_crashes(config: Config) -> Config {
+    let fault = |number: u32| Fault {
+        at: u64::from((1 + number) * 30 * config.servers) + config.seed % 30,
+        what: match number {
+            5 => What::CrashServer(ServerId(config.seed as u32 % config.servers)),
+            _ => What::Crash(WorkerId(number % 3)),
+        },
+    };
+    // A push that is lost on some links reaches only some shards before its worker dies.
+    let network = Network { loss: 50_000, ..config.network.clone() };
+    Config { faults: (0..10).map(fault).collect(), network, ..config }
+}
+
+#[test]
+fn sync_is_identical_on_1_2_and_5_shards() {
+    assert_unaffected(&[2, 5], |config| config);
+}
+
+#[test]
+fn a_crash_never_loses_or_duplicates_a_row_gradient() {
+    let counts = assert_unaffected(&[1, 2, 5], with_crashes);
+    assert_happened(&counts, &["crashes", "tables restored", "lookups of the previous step"]);
+}
+
+#[test]
+fn a_promoted_standby_continues_with_identical_tables() {
+    let counts = assert_unaffected(&[2, 5], |config| Config { replicas: 1, ..with_crashes(config) });
+    assert_happened(&counts, &["tables of promoted standbys"]);
+}
+
+#[test]
+fn evaluation_does_not_change_a_table() {
+    let counts = assert_unaffected(&[2], |config| Config { evaluate_every: 7, probes: 500_000, ..config });
+    assert_happened(&counts, &["lookups at evaluation points"]);
+}
+
+#[test]
+fn a_checkpoint_captures_rows_optimizer_state_counts_and_dense_state_at_one_instant() {
+    for seed in seeds(8) {
+        // The checkpoints share their rows with the tables, and are read only after the training has ended.
+        let config = sync(seed, 2);
+        let whole = verified(&config, false);
+        assert!(whole.kept.len() > 3, "{config}");
+        whole
+            .kept
+            .iter()
+            .for_each(|kept| assert_identical(&play_from(&config, kept).run, &whole.run, &config));
+    }
+}
+
+#[test]
+fn a_run_resumes_on_2_then_5_then_1_shards() {
+    for seed in seeds(20) {
+        let whole = verified(&sync(seed, 1), false);
+        let (mut kept, mut pushes) = (whole.kept, whole.run.applied(ShardId(0)));
+        for config in [2, 5, 1].map(|servers| sync(seed, servers)) {
+            let rest = play_from(&config, &kept[1]);
+            assert_identical(&rest.run, &whole.run, &config);
+            assert!((1..pushes).contains(&rest.run.applied(ShardId(0))), "{config} resumes in the middle");
+            (kept, pushes) = (rest.kept, rest.run.applied(ShardId(0)));
+        }
+    }
+}
+
+const DIM: usize = 35;
+
+/// The only table of a plan as a dense variable, with a row for every possible id.
+#[derive(Debug)]
+struct DenseTable(Plan, Bowls);
+
+impl Problem for DenseTable {
+    fn variables(&self) -> Vec<Variable> {
+        vec![Variable::new("table", &[RowBatch::all_ids().len() as u64, DIM as u64], Initial::Zeros)]
+    }
+
+    fn examples(&self, worker: WorkerId, step: Step) -> u32 {
+        self.1.examples(worker, step)
+    }
+
+    fn gradient(&self, worker: WorkerId, step: Step, values: &[f32], gradient: &mut [f32]) -> f32 {
+        gradient.fill(0.0);
+        let all = RowBatch::all_ids();
+        for batch in RowBatch::of_step(&self.0, worker, step) {
+            let rows = batch.ids.iter().map(|id| all.partition_point(|other| other < id));
+            let places = rows.flat_map(|row| row * DIM..(row + 1) * DIM);
+            let looked_up = Vec::from_iter(places.clone().map(|place| values[place]));
+            places.zip(batch.gradients(&looked_up).gradients).for_each(|(place, g)| gradient[place] += g);
+        }
+        0.0
+    }
+}
+
+#[test]
+fn a_table_is_identical_to_a_dense_variable_with_sgd_and_adagrad() {
+    let (sgd, adagrad) = (Sgd::default(), Adagrad::default());
+    for (of_rows, optimizer) in [
+        (RowOptimizer::Sgd(sgd), Optimizer::Sgd(sgd)),
+        (RowOptimizer::Adagrad(adagrad), Optimizer::Adagrad(adagrad)),
+    ] {
+        for seed in seeds(5) {
+            let config =
+                Config { tables: vec![TableSpec::new("table", DIM as u32, 0.0, of_rows)], ..sync(seed, 2) };
+            let rows = verified(&config, false).run.tables().remove(0).rows;
+            let row = |id| rows.get(&id).map_or(vec![0; DIM], |row| row.weights.clone());
+            let found = Vec::from_iter(RowBatch::all_ids().into_iter().flat_map(row).map(f32::from_bits));
+            let dense = cluster::Config {
+                optimizer,
+                ..cluster::Config::new(seed, config.mode.clone(), config.workers, config.target)
+            };
+            let expected = cluster::run(&dense, &DenseTable(config.plan(), config.problem.clone())).values;
+            assert!(rows.len() > 10, "{config}");
+            assert_same(&found, &expected, &config.to_string());
+        }
+    }
+}
+
+/// These tables are larger than a simulated run's, so the sweep lags behind and evictions leave headroom.
+#[test]
+fn a_table_and_its_snapshots_match_the_oracle_on_random_histories() {
+    let (mut counts, all) = (Counts::default(), Vec::from_iter(0..500));
+    for seed in seeds(60) {
+        let (mut spec, mut rng) = (draw_tables(seed).remove(0), Rng::new(seed, Purpose::Simulation(0)));
+        spec.max_rows = spec.max_rows.map(|rows| 17 * rows);
+        let (mut table, mut oracle) = (Table::whole(spec.clone(), seed, 0), TableOracle::new(&spec, seed));
+        let mut snapshots = Vec::new();
+        for step in 0..40 {
+            let what = format!("step {step} of seed {seed}: {spec:?}");
+            let ids =
+                Vec::from_iter((0..1 << rng.below(9)).map(|_| (500.0 * rng.unit() * rng.unit()) as u64));
+            let gradients = table.lookup(&ids).iter().map(|w| w - rng.unit() as f32).collect();
+            let (rows, before) =
+                (RowGradients { table: TableId(0), rate: None, ids, gradients }, oracle.lookup(&all));
+            assert_same(&table.lookup(&all), &before, &what);
+            let (ids, sums) = sum_duplicates(&rows.ids, &rows.gradients, spec.dim as usize);
+            table.retain_previous();
+            table.update(&ids, &sums, 0.1);
+            oracle.step(&oracle.sum(&[(&rows, 1.0)]), 0.1);
+            assert_same(&table.lookup_previous(&all), &before, &what);
+            snapshots.push((table.snapshot(), oracle.contents()));
+            for (snapshot, expected) in snapshots.extract_if(.., |_| rng.below(3) > 0) {
+                assert_eq!(Contents::of(&snapshot), expected, "{what}");
+            }
+        }
+        counts.merge(&oracle.counts);
+    }
+    assert_happened(&counts, &LIFECYCLE);
+}
