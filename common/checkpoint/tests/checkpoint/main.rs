@@ -9,4 +9,5 @@ mod history;
 mod recut;
 mod streaming;
 mod support;
+mod tables;
 mod torn;

@@ -1,13 +1,19 @@
 //! Feeds standbys what their primaries do, in each mode, and promotes them after anything that has happened.
 
+mod tables;
+
+use windlass_common::embedding::TableCopies;
 use windlass_common::ids::{
-    ClientId, Incarnation, Lineage, MembershipVersion, RunId, Sequence, ShardId, Step, Version, WorkerId,
+    ClientId, Incarnation, Lineage, MembershipVersion, RunId, Sequence, ShardId, Step, TableId, Version,
+    WorkerId,
 };
 use windlass_common::layout::{Initial, Variable};
 use windlass_common::optimizer::{Adam, Optimizer};
 use windlass_common::plan::{Fedavg, Hosting, LocalWork, Mode, Plan, Sampler, StalenessScaling, Weights};
 use windlass_common::rng::{Purpose, Rng};
-use windlass_common::wire::{Entry, LogEntry, Member, Order, Outcome, Pull, Push, Record, Report, Task};
+use windlass_common::wire::{
+    Entry, LogEntry, Member, Order, Outcome, Pull, Push, Record, Report, RowGradients, Task,
+};
 
 use super::*;
 use crate::replica::{Gate, Passed, Refused, Released, Standby};
@@ -132,6 +138,15 @@ impl Script {
         }
     }
 
+    fn row_gradients(&mut self, shard: &Shard<Vec<f32>>) -> Vec<RowGradients> {
+        let rows = shard.tables.iter().zip(&self.plan.model.tables).map(|((table, part), spec)| {
+            let ids = Vec::from_iter(tables::own_ids(part).into_iter().filter(|_| self.rng.below(3) == 0));
+            let gradients = (0..ids.len() * spec.dim as usize).map(|_| self.rng.unit() as f32).collect();
+            RowGradients { table, rate: None, ids, gradients }
+        });
+        rows.collect()
+    }
+
     fn request(&mut self, shard: &mut Shard<Vec<f32>>, worker: u32, is_push: bool, out: &mut Vec<Effect>) {
         let state = shard.state();
         let row = state.workers.iter().find(|row| row.worker == WorkerId(worker)).cloned();
@@ -166,7 +181,7 @@ impl Script {
             codec: self.plan.codecs.push,
             parts: shard.shape().parts.clone(),
             payload_bytes: self.plan.codecs.push.payload_bytes(lengths).1,
-            rows: Vec::new(),
+            rows: self.row_gradients(shard),
         };
         let pull = Pull {
             step: step.next(),
@@ -220,13 +235,17 @@ impl Pair {
                         written.unwrap_or(4 * len(&floats)),
                         "{log_entry:?}"
                     );
+                    let mut copies = TableCopies::new(&self.plan, SHARD);
+                    if let LoggedFloats::WithTables(_, tables) = &floats {
+                        tables.blocks().for_each(|(id, block)| copies.add(id, block).unwrap());
+                    }
                     let taken = self.standby.take(
                         &self.plan,
                         Lineage(0),
                         number,
                         log_entry,
                         end_to_end(floats),
-                        Default::default(),
+                        copies.take(),
                     );
                     assert_eq!(taken, Ok(number));
                 }
