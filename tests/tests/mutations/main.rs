@@ -21,7 +21,7 @@ const SEEDS: &str = "0..8000";
 /// does not end.
 const HUNT_WITHIN: Duration = Duration::from_secs(900);
 /// These the hunt has to notice by itself.
-const BY_THE_HUNT: [&str; 58] = [
+const BY_THE_HUNT: [&str; 66] = [
     // The duplicate check.
     "duplicate-taken",
     // The order of acknowledgement.
@@ -98,6 +98,15 @@ const BY_THE_HUNT: [&str; 58] = [
     "guard-norm-of-one-shard",
     "guard-upper-median",
     "guard-weight-uncapped",
+    // Embedding tables.
+    "slot-not-reset",
+    "count-not-reset",
+    "row-skipped",
+    "rows-of-a-later-step",
+    "rows-summed-in-reverse",
+    "candidates-not-copied",
+    "tables-not-restored",
+    "pushed-for-another-step",
 ];
 
 /// The programs of tests that may notice what the hunt does not.
