@@ -38,7 +38,7 @@ impl Datasets {
             return Err("only its own program can evaluate a custom model".into());
         }
         if plan.ratings().is_some() {
-            return Err("use `windlass eval` to evaluate a recommender".into());
+            return Err("ratings have no classes".into());
         }
         if let Some((path, has_matched)) = &mut self.copy
             && let Ok(scorer) = dataset::of_plan(plan, Some(path))

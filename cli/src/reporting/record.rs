@@ -11,6 +11,7 @@ use windlass_report::{ClientContribution, Cost, Outcome as RunStatus, Point, Run
 use super::timeline::Timeline;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::evaluator::metrics_of;
+use crate::evaluation::ratings::RatingScorer;
 use crate::evaluation::scorer::{Scorer, all_cores};
 use crate::run_dir::tail::Tail;
 use crate::run_dir::{EVALUATIONS_FILE, MODEL_FILE, PLAN_FILE, model_file, read_plan, summary, write_whole};
@@ -88,10 +89,15 @@ impl RunRecord {
             let parameters = model_file::load(&self.directory.join(MODEL_FILE), &self.plan)?;
             Ok(metrics_of(&scorer.score(&parameters, all_cores()).or_exit(Exit::System)?))
         };
-        match scorer
-            .map_err(str::to_owned)
-            .and_then(|scorer| evaluate(scorer).map_err(|failure| failure.message()))
-        {
+        let metrics = match self.plan.ratings() {
+            Some(schema) => RatingScorer::of_plan(&self.plan, schema, None)
+                .and_then(|scorer| scorer.evaluate_file(&self.directory.join(MODEL_FILE), &self.plan))
+                .map_err(|failure| failure.message()),
+            None => scorer
+                .map_err(str::to_owned)
+                .and_then(|scorer| evaluate(scorer).map_err(|failure| failure.message())),
+        };
+        match metrics {
             Ok(metrics) => {
                 let evaluation = Evaluation::new(&self.plan, summary.examples, summary.steps, metrics);
                 self.evaluations.push(Evaluation {
