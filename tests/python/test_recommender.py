@@ -93,12 +93,13 @@ def test_recommend_ranks_the_unrated_items(workspace, model):
     assert [int(row["item"]) for row in rows] == expected
 
 
-def test_string_ids_and_another_scale(workspace):
-    rows = [(user, item, 1000 * rating - 9000) for user, item, rating in TRAINING]
-    write(workspace.path / "ratings.csv", rows, "", 'user{u},"Amélie, part {i}",{r}\n')
-    train(workspace, "run", "--data ratings.csv")
-    assert workspace.summary()["test_rmse"] < 1000 * 2 * NOISE
-    listed = csv.DictReader(windlass(workspace, "recommend run --user user42 --top 999").splitlines())
+def test_string_ids_and_another_scale(workspace, model):
+    rows = [(user, item, 1000 * rating - 9000) for user, item, rating in TRAINING + TEST]
+    for name, part in ("train.csv", rows[: len(TRAINING)]), ("test.csv", rows[len(TRAINING) :]):
+        write(workspace.path / name, part, "", 'user{u},"Amélie, part {i}",{r}\n')
+    train(workspace, "text", FILES)
+    assert workspace.summary("text")["test_rmse"] == pytest.approx(1000 * model.rmse(TEST), rel=0.05)
+    listed = csv.DictReader(windlass(workspace, "recommend text --user user42 --top 999").splitlines())
     unrated = set(range(ITEMS)) - {item for user, item, _ in rows if user == 42}
     assert {row["item"] for row in listed} == {f"Amélie, part {item}" for item in unrated}
 
@@ -113,7 +114,7 @@ def test_eval_predict_and_report(workspace, model):
     lines = windlass(workspace, "predict run --data pairs.csv").splitlines()
     expected = [(user, item, model.predict(user, item)) for user, item, _ in TEST]
     np.testing.assert_allclose(np.loadtxt(lines[1:], delimiter=","), expected, atol=1e-4)
-    assert "mf:4" in windlass(workspace, "report run --out report")
+    assert f"{model.rmse(TEST) ** 2:.4f}" in windlass(workspace, "report run --out report")
 
 
 def test_a_finished_run_can_be_repeated_and_extended(workspace, model):
