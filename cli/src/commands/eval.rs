@@ -26,6 +26,7 @@ pub(crate) fn run(flags: &EvalFlags) -> Outcome<()> {
     }
     let parameters = model_file::load(&file, &plan)?;
     let (scorer, same_data) = dataset::of_plan_on_any(&plan, flags.data.as_deref())?;
+    crate::ui::warn_about([scorer.train(), scorer.test()]);
     // The plan has no fingerprint if each worker loaded its own data.
     if !same_data && !plan.data.fingerprint.is_empty() {
         crate::ui::remark(OTHER_DATA);

@@ -9,7 +9,6 @@ use windlass_worker::models::by_name;
 
 use crate::args::PredictFlags;
 use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::dataset;
 use crate::evaluation::recommender::Recommender;
 use crate::run_dir::model_file;
 use crate::ui::format::{counted, rating};
@@ -36,7 +35,7 @@ pub(crate) fn run(flags: &PredictFlags) -> Outcome<()> {
     }
     let mut model = by_name(&plan.model.name).or_exit(Exit::Input)?;
     let rows = data::unlabelled(&plan, &flags.data).or_exit(Exit::Input)?;
-    dataset::warn([&rows]);
+    crate::ui::warn_about([&rows]);
     let (mut batch, mut probabilities) = (Gathered::default(), Vec::new());
     crate::ui::print(&csv_row(&["class", "probability"]))?;
     let count = u32::try_from(rows.len()).expect("row indices fit in 32 bits");

@@ -7,8 +7,7 @@ use windlass_common::plan::{Partition, Plan, Schema};
 use windlass_worker::data::{self, ColumnKind, Data, DataError, InferredColumn};
 
 use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::dataset;
-use crate::ui::{remark_once, shell};
+use crate::ui::{remark_once, shell, warn_about};
 
 /// The most columns that a message lists.
 const LISTED_MAX: usize = 20;
@@ -39,7 +38,7 @@ pub(super) fn load(plan: &mut Plan, path: &Path, may_choose_label: bool) -> Outc
         return Err(Failure::usage("`--categories` requires CSV data"));
     }
     announce(&plan.data.schema);
-    dataset::warn([&loaded.train, &loaded.test]);
+    warn_about([&loaded.train, &loaded.test]);
     Ok(loaded)
 }
 

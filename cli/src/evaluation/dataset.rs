@@ -5,7 +5,7 @@ use std::path::Path;
 use windlass_common::exit::Exit;
 use windlass_common::plan::{Partition, Plan};
 use windlass_worker::data::partition::ClassTable;
-use windlass_worker::data::{self, Data, Dataset, built_in, check_fit};
+use windlass_worker::data::{self, Data, built_in, check_fit};
 use windlass_worker::models::{MatrixFactorization, by_name};
 
 use super::scorer::{ClientSplit, Scorer};
@@ -19,13 +19,6 @@ pub(crate) fn is_built_in(model: &str) -> bool {
 /// The hash with which a plan identifies its data.
 pub(crate) fn fingerprint(data: &Data) -> String {
     format!("{:016x}", data.fingerprint())
-}
-
-/// Prints the warnings from loading these datasets.
-pub(crate) fn warn<'a>(datasets: impl IntoIterator<Item = &'a Dataset>) {
-    for warning in datasets.into_iter().flat_map(Dataset::warnings) {
-        crate::ui::remark_once(&format!("warning: {warning}"));
-    }
 }
 
 /// Partitions the data among the plan's clients; `None` if each worker has its own data.
@@ -88,7 +81,6 @@ fn scorer(plan: &Plan, data: Data, is_original: bool) -> Outcome<Scorer> {
         return Err(Failure::new(Exit::Input, message));
     }
     check_fit(name, model.input(), &data).or_exit(Exit::Input)?;
-    warn([&data.train, &data.test]);
     let split = if is_original { split(plan, &data)? } else { None };
     Ok(Scorer::new(name.clone(), data, split))
 }

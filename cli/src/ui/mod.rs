@@ -11,6 +11,7 @@ use std::io::Write;
 use std::sync::{Mutex, PoisonError};
 
 use windlass_common::exit::Exit;
+use windlass_worker::data::Dataset;
 
 use crate::error::{OrExit, Outcome};
 
@@ -35,5 +36,12 @@ pub(crate) fn remark_once(text: &str) {
     static WRITTEN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     if WRITTEN.lock().unwrap_or_else(PoisonError::into_inner).insert(text.to_owned()) {
         remark(text);
+    }
+}
+
+/// Prints the warnings from loading these datasets.
+pub(crate) fn warn_about<'a>(datasets: impl IntoIterator<Item = &'a Dataset>) {
+    for warning in datasets.into_iter().flat_map(Dataset::warnings) {
+        remark_once(&format!("warning: {warning}"));
     }
 }

@@ -20,13 +20,12 @@ use super::{CONNECT_TIMEOUT, failure, has_final_model};
 use crate::args::SiteFlags;
 use crate::config::Workload;
 use crate::error::{Failure, Outcome, interrupted};
-use crate::evaluation::dataset;
 use crate::launcher::children::{Children, Exited, Program};
 use crate::launcher::programs::Programs;
 use crate::launcher::script::{Admission, Script, ScriptOptions, ScriptWorkers};
 use crate::launcher::signals::Interrupts;
 use crate::run_dir::{self, MODEL_FILE, PLAN_FILE};
-use crate::ui::{print, remark, shell};
+use crate::ui::{print, remark, shell, warn_about};
 
 /// A site's process has rank 0, whatever its slot in the study is.
 const WORKER: WorkerId = WorkerId(0);
@@ -148,8 +147,8 @@ fn check_workload(plan: &Plan, flags: &SiteFlags) -> Outcome<()> {
 /// Loads the data of a built-in model. The worker would report a problem only once the other sites are ready.
 fn check_data(plan: &Plan, path: &Path, validates_only: bool) -> Outcome<()> {
     let loaded = match validates_only {
-        true => data::test_examples(plan, path).map(|test| dataset::warn([&test])),
-        false => data::load_for(plan, path).map(|data| dataset::warn([&data.train, &data.test])),
+        true => data::test_examples(plan, path).map(|test| warn_about([&test])),
+        false => data::load_for(plan, path).map(|data| warn_about([&data.train, &data.test])),
     };
     loaded.map_err(|error| match error {
         // Their own hints name flags that a site does not have.
