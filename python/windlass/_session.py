@@ -113,7 +113,7 @@ def begin(
         previous.finish()
     starting_digest = _tree.digest(replica.read_all().values()) + replica.tables.digest()
     if _connection is None:
-        _connection = _connect(replica, share, examples, evaluate, optimizer)
+        _connection = _connect(replica, starting_digest, share, examples, evaluate, optimizer)
     elif (share, optimizer) != (_connection.share, _connection.optimizer):
         raise refused(
             "a later training needs another strategy, or another optimizer on the servers, than the first",
@@ -132,6 +132,7 @@ def begin(
 
 def _connect(
     replica: Replica,
+    starting_digest: str,
     share: str,
     examples: int,
     evaluate: Callable[[], Any] | None,
@@ -144,7 +145,7 @@ def _connect(
         _load_initial_model(link, replica, variables, Path(link.init_from))
     if link.is_evaluator:
         _serve_evaluations(link, replica, variables, evaluate)
-    state = {"tensors": variables.remainder(replica), "init_from": link.init_from}
+    state = {"tensors": variables.remainder(replica), "init_from": link.init_from, "digest": starting_digest}
     final_state = link.directory / FINAL_STATE_FILE
     if link.extends and final_state.exists():
         state = _tree.loads(final_state.read_bytes()) | {"tensors": state["tensors"]}

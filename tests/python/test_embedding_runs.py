@@ -9,7 +9,7 @@ from workspace import Workspace
 torch = pytest.importorskip("torch")
 
 import table_cases  # noqa: E402
-from safetensors.numpy import load_file  # noqa: E402
+from safetensors.numpy import load_file, save_file  # noqa: E402
 
 import windlass.torch  # noqa: E402
 
@@ -212,6 +212,24 @@ def test_a_finished_run_can_be_extended_and_can_start_another(workspace):
     assert counts(workspace) == [5, 4, 3, 2, 1]
     trial_of(workspace, COUNTING, "next", STEPS="2").run("--workers 1 --init-from run")
     assert counts(workspace, "next") == [7, 5, 3, 2, 1]
+
+
+def test_a_run_that_fails_before_its_first_checkpoint_resumes_from_its_initial_model(workspace):
+    source = """
+        import os, torch, windlass.torch
+        model = torch.nn.ModuleList([windlass.torch.Embedding(dim=1), torch.nn.Embedding(1, 1)])
+        windlass.torch.join(model, torch.optim.SGD(model.parameters()))
+        print([layer(torch.tensor(0)).item() for layer in model], os.environ["WORKS"])
+    """
+    save_file(
+        {"0.weight": torch.ones(1, 1).numpy(), "1.weight": -torch.ones(1, 1).numpy()},
+        workspace.path / "first",
+    )
+    assert workspace.train(source, "--workers 1 --restarts 0 --init-from first", code=None).returncode
+    resumed = workspace.run(
+        "windlass", "train", "--resume", "run", "--", *workspace.write(source), env={"WORKS": ""}
+    )
+    assert "[1.0, -1.0]" in resumed.stdout
 
 
 def test_unsupported_settings_are_rejected(workspace):

@@ -30,6 +30,9 @@ def load(connection: Connection, starting_digest: str, resume: bool) -> None:
     # Only the first checkpoint of a launch says where its embedding tables have come from.
     connection.restart_point["tables"] = saved.get("tables")
     if "position" not in saved:
+        # Unless the script has loaded its own checkpoint, it starts over, with no steps to catch up on.
+        if any(saved.get("digest") == own for _, own in found.values()):
+            connection.restart_point["repeats"] = (0, 0)
         return
     if not resume or saved["digests"][0] != digest:
         note(_OWN_CHECKPOINT)
