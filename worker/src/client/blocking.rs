@@ -359,7 +359,9 @@ impl BlockingClient {
         values: &mut [f32],
     ) -> Result<Next, ClientError> {
         self.client()?.set_rate(rate);
+        let rows = Arc::clone(&self.client()?.attached_rows);
         loop {
+            self.client()?.attached_rows = Arc::clone(&rows);
             let (pushed, step) = (gradient(self)?, self.client()?.step());
             match self.push_pull_to(pushed, work, values)? {
                 Next::Step(next) if next == step => self.client()?.core.repeat_push(),

@@ -49,7 +49,7 @@ impl Client {
         self.times.hold = HeldTime::default();
         self.timeline.begin(Instant::now());
         let pushed = if let Event::Push { work, .. } = &event { Some(work.client) } else { None };
-        let rows = if pushed.is_some() { std::mem::take(&mut self.attached_rows) } else { Vec::new() };
+        let rows = if pushed.is_some() { std::mem::take(&mut self.attached_rows) } else { Arc::default() };
         self.core.handle(event, &mut effects);
         if !effects.iter().any(|effect| matches!(effect, Effect::Send { push: Some(_), .. })) {
             // No shard asks for what is still being made.

@@ -156,7 +156,7 @@ pub struct Client {
     /// The streams of earlier lookups, by shard.
     lookup_streams: Vec<Option<CallStream>>,
     /// The row gradients of the next push, by shard.
-    attached_rows: Vec<Vec<RowGradients>>,
+    attached_rows: Arc<[Vec<RowGradients>]>,
     core: Worker,
     /// The learning rate of pushes, if not that of the plan.
     rate: Option<f32>,
@@ -280,7 +280,7 @@ impl Client {
                 connections,
                 links,
                 lookup_streams: Vec::new(),
-                attached_rows: Vec::new(),
+                attached_rows: Arc::default(),
                 core,
                 rate: None,
                 taken,

@@ -1,9 +1,11 @@
 //! Pushes a gradient while another library is still computing it.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::mpsc::UnboundedSender;
 use windlass_common::ids::Step;
+use windlass_common::wire::RowGradients;
 use windlass_transport::Pool;
 use windlass_worker_core::Work;
 
@@ -26,6 +28,8 @@ pub struct OverlappedPush {
     from: usize,
     step: Step,
     work: (Work, Option<f32>),
+    /// The attached row gradients, in case the push has to be repeated.
+    rows: Arc<[Vec<RowGradients>]>,
 }
 
 impl OverlappedPush {
@@ -41,8 +45,9 @@ impl OverlappedPush {
             false => Vec::new(),
         };
         let (step, from, pool) = (inner.step(), inner.layout.total() as usize, inner.pool.clone());
+        let rows = Arc::clone(&inner.attached_rows);
         let (tell, coming) = client.push_pull_in_parts(work)?;
-        Ok(Self { tell, coming, pool, starts, from, step, work: (work, rate) })
+        Ok(Self { tell, coming, pool, starts, from, step, work: (work, rate), rows })
     }
 
     /// Sends what has not left yet of the gradient, from this variable on. It must not change there any more.
@@ -83,7 +88,10 @@ impl OverlappedPush {
         let times = &mut client.client()?.times;
         times.exchanged_since(waiting, times.encoding - encoding);
         match next {
-            Next::Step(step) if step == self.step => client.push_pull_surely(&[gradient], self.work, values),
+            Next::Step(step) if step == self.step => {
+                client.client()?.attached_rows = self.rows;
+                client.push_pull_surely(&[gradient], self.work, values)
+            }
             next => Ok(next),
         }
     }

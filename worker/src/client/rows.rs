@@ -58,7 +58,7 @@ impl Client {
     /// # Errors
     /// If the gradients do not fit the tables, or are too large.
     pub fn attach_rows(&mut self, gradients: Vec<RowGradients>) -> Result<(), ClientError> {
-        self.attached_rows = self.route_rows(gradients)?;
+        self.attached_rows = self.route_rows(gradients)?.into();
         Ok(())
     }
 
