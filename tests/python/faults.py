@@ -100,11 +100,11 @@ class Trial:
         self._kill_paused_worker()
         return launcher.finish()
 
-    def kill_server(self, flags, *, step, rank=1, checkpoints=1, recovery="rolled back"):
-        """Runs the script on two servers, and kills the one that is not the coordinator."""
+    def kill_server(self, flags, *, step, rank=1, checkpoints=1, server=1, recovery="rolled back"):
+        """Runs the script on two servers, and kills one of them."""
         launcher = self._start_until_paused(f"--servers 2 {flags}", step, rank, checkpoints)
         launcher.until(lambda: "--replicas" not in flags or len(self.events("replicated")) >= 2)
-        os.kill(_servers(launcher.pid)[-1], signal.SIGKILL)
+        os.kill(_servers(launcher.pid)[server], signal.SIGKILL)
         launcher.until(lambda: self.events(recovery))
         self._release()
         return launcher.finish()

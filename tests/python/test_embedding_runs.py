@@ -132,9 +132,12 @@ def test_a_killed_worker_changes_nothing_on_five_shards(workspace, undisturbed, 
     assert_identical(trial.result(), undisturbed(share))
 
 
-def test_a_standby_takes_over_with_the_same_rows(workspace, undisturbed):
+@pytest.mark.parametrize("server", [0, 1])
+def test_a_standby_takes_over_with_the_same_rows(workspace, undisturbed, server):
     trial = trial_of(workspace)
-    trial.kill_server("--workers 2 --replicas 1", step=18, checkpoints=0, recovery="went on")
+    # The checkpoint that the run has started from is deleted by then.
+    trial.kill_server(f"{FLAGS} --replicas 1 --keep 1", step=18, server=server, recovery="went on")
+    assert workspace.summary()["steps"] == 40
     assert_identical(trial.result(), undisturbed("gradients"))
 
 

@@ -42,6 +42,11 @@ impl Counted {
         Self { tally, logged: BTreeMap::new() }
     }
 
+    /// The event from which [`recount`] restores these counts.
+    pub(crate) fn event(&self) -> Event {
+        Event::Counted { counts: serde_json::to_value(self).expect("counts can be written as JSON") }
+    }
+
     fn take(&mut self, line: &EventLine) {
         match &line.event {
             Event::WentOn { .. } => self.tally.open_again(),
@@ -58,7 +63,7 @@ impl Counted {
 /// of the checkpoint that it was restored from. A last line that is not whole is ignored.
 ///
 /// # Errors
-/// If the log or the counts of the checkpoint cannot be read.
+/// If the log cannot be read.
 pub(crate) fn recount(
     directory: &Path,
     plan: &Plan,
@@ -89,7 +94,13 @@ pub(crate) fn recount(
     }
     let mut counted = match counts {
         Some(counts) => serde_json::from_value(counts).with_context(of)?,
-        None => Counted::until_checkpoint(plan, restored.map(tally).transpose()?),
+        None => Counted::until_checkpoint(
+            plan,
+            restored.map(tally).transpose().unwrap_or_else(|error| {
+                tracing::warn!(%error, "could not read the statistics from before the last resume");
+                None
+            }),
+        ),
     };
     lines.iter().for_each(|line| counted.take(line));
     Ok(counted)

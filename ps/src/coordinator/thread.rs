@@ -78,6 +78,10 @@ pub(crate) fn spawn(
             if restore.placed.is_none() {
                 let checkpoint = restore.checkpoint;
                 log.write(&EventLine { at_us: now.0, event: LoggedEvent::Restored { lineage, checkpoint } });
+                if plan.cluster.replicas > 0 {
+                    // After a failover, the run counts on from here, and the checkpoint may be deleted by then.
+                    log.write(&EventLine { at_us: now.0, event: counted.event() });
+                }
             }
             // Shards are about to be told which records the log holds, and a restarted coordinator counts by
             // it.
@@ -491,8 +495,7 @@ impl Thread {
         self.log.take_shortened(false);
         if self.log.is_long() {
             let counted = Counted { tally: self.tally.clone(), logged: self.logged.clone() };
-            let counts = serde_json::to_value(counted).expect("counts can be written as JSON");
-            self.log_event(LoggedEvent::Counted { counts });
+            self.log_event(counted.event());
             self.log.shorten();
         }
     }
