@@ -126,6 +126,12 @@ def test_a_finished_run_can_be_repeated_and_extended(workspace, model):
     assert extended.bits() != model.bits() and extended.rmse(TEST) < 2 * NOISE
 
 
+def test_a_row_number_that_is_read_as_the_user_gets_a_warning(workspace, finished):
+    (workspace.path / "indexed.csv").write_text("".join(f"{n},{n % 7},{n % 11},{n % 5}\n" for n in range(60)))
+    planned = workspace.run("windlass", "plan", "--model", "mf:4", "--data", "indexed.csv")
+    assert "every user has only one rating" in planned.stderr and "only one rating" not in finished[1].stderr
+
+
 def test_models_of_another_kind_are_rejected(workspace, model):
     (workspace.path / "classes.csv").write_text("x,label\n" + "0,a\n1,b\n" * 9)
     windlass(workspace, "train --data classes.csv --workers 1 --run-dir classifier")

@@ -24,7 +24,9 @@ impl RunConfig {
         }
         if !self.given.has("model") && !self.given.has("init-from") && plan.model.name != DEFAULT_MODEL {
             plan.training.passes = epochs;
-            remark_once(&format!("note: using `--epochs {epochs}`, because the table is small"));
+            remark_once(&format!(
+                "note: using `--epochs {epochs}` for this small table; if accuracy is low, raise it"
+            ));
         } else {
             remark_once(&format!(
                 "note: this small table gives each worker only about {steps} steps; if accuracy is low, try `--epochs {epochs}`"
