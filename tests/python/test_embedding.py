@@ -135,6 +135,7 @@ def test_rows_follow_the_dtype_of_the_model_and_work_under_compile():
         (lambda: Embedding(5, 2)(torch.tensor([-1])), IndexError, "the id -1 is out of range"),
         (lambda: Embedding(5, 2)(torch.ones(1)), TypeError, "but got torch.float32"),
         (lambda: Embedding(5, 2).weight, AttributeError, "from_pretrained"),
+        (lambda: torch.export.export(Embedding(5, 2), (torch.tensor(1),)), windlass.Refused, "or exported"),
     ],
 )
 def test_bad_arguments_are_rejected(call, error, message):
@@ -170,3 +171,18 @@ def test_updates_that_miss_the_rows_get_a_warning(capsys, monkeypatch):
     average.update_parameters(model)
     average(torch.tensor([1]))
     assert "has no effect on embedding tables" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("how", ["resumes", "resets", "inherits"])
+def test_a_new_optimizer_that_inherits_the_state_of_rows_gets_a_warning(capsys, monkeypatch, how):
+    monkeypatch.setattr(windlass._errors, "_shown", set())
+    table = Embedding(dim=1, init_range=0)
+    first, second = (torch.optim.Adagrad(table.parameters(), lr=0.25) for _ in range(2))
+    step(table, first, 1)
+    if how == "resumes":
+        second.load_state_dict(first.state_dict())
+    if how == "resets":
+        table.load_state_dict({key: t for key, t in table.state_dict().items() if key != "optimizer_state"})
+    step(table, second, 1)
+    assert table(torch.tensor(1)).item() == pytest.approx(0.5 if how == "resets" else 0.4)
+    assert ("keep their optimizer state" in capsys.readouterr().err) == (how == "inherits")

@@ -111,7 +111,7 @@ def _check_tables(request: Request) -> None:
     has_tables = any(isinstance(m, TableModule) for model in request.models for m in model.modules())
     if (earlier := _session.latest()) is not None and (has_tables or earlier.replica.tables):
         raise refused(
-            "a script with embedding tables can call join() only once",
+            "a script with embedding tables can train only one model, with a single join()",
             hint="continue in the same training, or start a new run with `--init-from RUN`",
         )
     obstacles = [

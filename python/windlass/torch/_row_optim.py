@@ -19,9 +19,13 @@ _EQUIVALENTS: dict[type, tuple[str, dict[str, Any]]] = {
     optim.AdamW: ("adam", _ADAM | {"weight_decay": 0}),
     optim.SparseAdam: ("adam", _ADAM),
 }
-CHOOSE_HINT = 'give the table its own optimizer, as in Embedding(dim=16, optimizer="adam")'
 
 Group = dict[str, Any]
+
+
+def choose_hint(name: str) -> str:
+    """Returns the remedy for an optimizer that rows cannot follow."""
+    return f'give the table its own optimizer, as in Embedding(dim=16, optimizer="{name}")'
 
 
 def modules_of(optimizer: optim.Optimizer) -> Iterator[tuple[TableModule, Group]]:
@@ -42,11 +46,11 @@ def row_optimizer(module: TableModule, optimizer: optim.Optimizer | None, group:
         return default_optimizer(module.optimizer or "sgd") | decay
     problem = f"the rows of an embedding table cannot be trained with {type(optimizer).__name__}"
     if type(optimizer) not in _EQUIVALENTS:
-        raise refused(problem, hint=CHOOSE_HINT)
+        raise refused(problem, hint=choose_hint("adam"))
     name, required = _EQUIVALENTS[type(optimizer)]
     for key, value in required.items():
         if group.get(key, value) != value:
-            raise refused(f"{problem} and {key}={group[key]}", hint=CHOOSE_HINT)
+            raise refused(f"{problem} and {key}={group[key]}", hint=choose_hint(name))
     settings = {"weight_decay": group.get("weight_decay", 0)}
     if name != "sgd":
         settings["epsilon"] = group["eps"]

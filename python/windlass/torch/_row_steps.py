@@ -17,9 +17,11 @@ from .._strategies import Average
 from .._table import Step
 from . import _registry
 from ._row_gradients import scaled
-from ._row_optim import CHOOSE_HINT, Group, modules_of, row_optimizer
+from ._row_optim import Group, choose_hint, modules_of, row_optimizer
 from ._table_module import TableModule, live
 
+# Marks a parameter group. Unlike an attribute, this survives in the optimizer's `state_dict`.
+_HAS_STEPPED_TABLES = "has_stepped_tables"
 # The gradients of proxies, which the optimizer must not see while it steps.
 _hidden = weakref.WeakKeyDictionary[TableModule, torch.Tensor]()
 # The optimizer that has last stepped each table.
@@ -81,6 +83,7 @@ def step(optimizer: Optimizer) -> bool:
     steps = []
     for module, group in owned.items():
         _check_step(module, optimizer, group)
+        _check_optimizer_state(module, group)
         lr = float(group["lr"] if module.lr is None else module.lr)
         steps.append(Step(module.table, scaled(module.gradients.current(module.proxy), 1 / scale), lr))
     if (strategy := _session.current()) is not None:
@@ -89,7 +92,8 @@ def step(optimizer: Optimizer) -> bool:
         for table, rows, lr in steps:
             assert table.local is not None
             table.local.update(*rows, lr)
-    for module in owned:
+    for module, group in owned.items():
+        group[_HAS_STEPPED_TABLES] = True
         assert module.proxy.grad is not None
         _hidden[module], module.proxy.grad = module.proxy.grad, None
     return True
@@ -123,7 +127,26 @@ def _check_step(module: TableModule, optimizer: Optimizer, group: Group) -> None
         raise refused(
             f"the optimizer of an embedding table changed from {table.settings['optimizer']} to {settings}, "
             "but only its learning rate may change",
-            hint=CHOOSE_HINT,
+            hint=choose_hint(settings["name"]),
+        )
+
+
+def _check_optimizer_state(module: TableModule, group: Group) -> None:
+    """With `nn.Embedding`, a new optimizer would start without state."""
+    table = module.table
+    had_state, table.has_optimizer_state = (
+        table.has_optimizer_state,
+        table.settings["optimizer"]["name"] != "sgd",
+    )
+    if (
+        had_state
+        and table.has_optimizer_state
+        and module.optimizer is None
+        and _HAS_STEPPED_TABLES not in group
+    ):
+        warn(
+            "the rows of an embedding table keep their optimizer state, although the optimizer is new",
+            hint='to reset it, load the table\'s state_dict() without the key "optimizer_state"',
         )
 
 

@@ -126,9 +126,10 @@ class TableModule(nn.Module):
         if not isinstance(input, torch.Tensor) or input.dtype not in (torch.int32, torch.int64, torch.uint64):
             found = input.dtype if isinstance(input, torch.Tensor) else type(input).__name__
             raise TypeError(f"the ids must be a tensor of int32, int64 or uint64, but got {found}")
-        if torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
+        # PyTorch 2.6 lacks is_exporting().
+        if torch.jit.is_tracing() or getattr(torch.compiler, "is_exporting", bool)():  # type: ignore[attr-defined, no-untyped-call]
             raise refused(
-                "an embedding table cannot be traced",
+                "an embedding table cannot be traced or exported",
                 hint="copy the rows from its state_dict() into a torch.nn.Embedding",
             )
         ids, proxy = input.cpu().numpy().astype(np.int64, order="C"), self.proxy
