@@ -1,7 +1,7 @@
 //! Completes a plan with its model and data.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use windlass_common::exit::Exit;
@@ -13,7 +13,7 @@ use windlass_worker::data::{self, Dataset, Scaling};
 use windlass_worker::models::by_name;
 
 use super::model_spec::ModelSpec;
-use super::run_config::{RunConfig, Workload, data_source};
+use super::run_config::{RunConfig, Workload, data_source, utf8};
 use super::settings::default_shards_per_server;
 use super::{columns, federated, model_choice, recommender};
 use crate::args::ScaleFlag;
@@ -291,9 +291,4 @@ fn schema(plan: &Plan, loaded: &data::Data) -> Schema {
         ));
     }
     schema
-}
-
-pub(super) fn utf8(path: &Path) -> Outcome<String> {
-    let text = path.to_str().map(str::to_owned);
-    text.ok_or_else(|| Failure::usage(format!("the data path {} is not valid UTF-8", path.display())))
 }

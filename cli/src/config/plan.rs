@@ -10,7 +10,7 @@ use windlass_common::schedule::{Schedule, Shape};
 
 use super::model_choice::DEFAULT_MODEL;
 use super::model_spec::ModelSpec;
-use super::run_config::RunConfig;
+use super::run_config::{LR_FACTOR_MAX, RunConfig};
 use super::settings::BATCH_SIZE;
 use super::{federated, recommender, rules};
 use crate::args::{MembershipFlag, ModeName, OrInf};
@@ -18,8 +18,6 @@ use crate::error::{Failure, OrExit, Outcome};
 
 /// The default staleness bound of ssp.
 const STALENESS: u64 = 4;
-/// The default learning rate grows with the number of gradients per step, up to this factor.
-pub(super) const LR_FACTOR_MAX: u32 = 4;
 /// The default number of epochs.
 const EPOCHS: f64 = 8.0;
 

@@ -8,9 +8,7 @@ use windlass_common::plan::{Mode, Model, Plan, RatingColumns, RatingScale, Ratin
 use windlass_worker::data::ratings::{RatingData, RatingReader, Ratings};
 use windlass_worker::models::MatrixFactorization;
 
-use super::data::utf8;
-use super::plan::LR_FACTOR_MAX;
-use super::run_config::RunConfig;
+use super::run_config::{LR_FACTOR_MAX, RunConfig, utf8};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::ratings::RatingScorer;
 use crate::run_dir::{PLAN_FILE, read_plan};

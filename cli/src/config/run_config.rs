@@ -18,6 +18,8 @@ use crate::error::{Failure, Outcome};
 use crate::run_dir::read_plan;
 use crate::ui::{remark, shell};
 
+/// The default learning rate grows with the number of gradients per step, up to this factor.
+pub(super) const LR_FACTOR_MAX: u32 = 4;
 /// The number of clients of a Flower app, unless `--clients` is given.
 const FLOWER_CLIENTS: u32 = 10;
 
@@ -305,4 +307,10 @@ fn is_plain(c: char) -> bool {
 fn python() -> OsString {
     let sibling = std::env::current_exe().ok().map(|program| program.with_file_name("python"));
     sibling.filter(|python| python.exists()).map_or_else(|| "python3".into(), OsString::from)
+}
+
+/// A data path as a plan stores it.
+pub(super) fn utf8(path: &Path) -> Outcome<String> {
+    let text = path.to_str().map(str::to_owned);
+    text.ok_or_else(|| Failure::usage(format!("the data path {} is not valid UTF-8", path.display())))
 }
