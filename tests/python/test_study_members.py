@@ -28,7 +28,7 @@ def test_a_revoked_site_is_disconnected_and_stays_out_after_a_restart(study):
     assert "the organizer has revoked s2" in sites[2].finish(5).stderr
     server.until(lambda: any("revoked" in event["what"] for event in study.events("membership")))
     left_us = next(event["at_us"] for event in study.events("membership") if "revoked" in event["what"])
-    assert left_us - revoked_us < 30e6
+    assert left_us - revoked_us < 2e6
 
     study.release(1)
     study.wait_until_held(2, 0, 1)
