@@ -271,8 +271,6 @@ const BLOCK_IN: usize = 4;
 /// Small pieces that the cores take for a push: the list of a version's slices, places for what is written of
 /// them, and in sync nodes of the maps of held pushes and parked pulls.
 const OF_CORES: usize = 12;
-/// The largest size of the future for one request to a shard.
-const REQUEST_BYTES: usize = 4608;
 
 #[test]
 fn the_allocator_counts_and_says_who_asked() {
@@ -319,9 +317,6 @@ fn a_run_that_is_warm_allocates_no_large_buffers_and_its_kernels_nothing() {
                 _ if site.starts_with("quinn-") => pushes / ONCE_IN,
                 _ if site.starts_with("matrixmultiply-") => pushes * PRODUCTS,
                 "common/transport/src/frame/sender.rs" | "ps/src/shard/executor.rs" => pushes / BLOCK_IN,
-                // The future of a request is just over the threshold, and does not grow with the model.
-                _ if largest <= REQUEST_BYTES && is_of(&site, "futures-util-", "/try_join_all.rs") => pushes,
-                "worker/src/client/exchange.rs" if largest <= REQUEST_BYTES => pushes,
                 // Whoever keeps a version keeps its buffers.
                 "ps/core/src/store/stored.rs" => (pushes / EVALUATED as usize + 1) * SLICES,
                 // The list of them doubles its room once.

@@ -223,10 +223,19 @@ fn encode(buffer: &mut AlignedVec<16>, envelope: Envelope, body: Body) -> Result
 }
 
 impl ShardRequests {
-    async fn send(&mut self, envelope: Envelope, body: Body, payload: Vec<Bytes>) -> Result<(), ClientError> {
+    /// The body is encoded before the future is created, which keeps it out of each request's allocation.
+    fn send(
+        &mut self,
+        envelope: Envelope,
+        body: Body,
+        payload: Vec<Bytes>,
+    ) -> impl Future<Output = Result<(), ClientError>> {
         self.sender.meter_as_payload(body.row_bytes());
-        encode(&mut self.buffer, envelope, body)?;
-        self.sender.send(&self.buffer, payload).await.map_err(|e| ClientError::lost(self.shard, e))
+        let encoded = encode(&mut self.buffer, envelope, body);
+        async move {
+            encoded?;
+            self.sender.send(&self.buffer, payload).await.map_err(|e| ClientError::lost(self.shard, e))
+        }
     }
 
     /// Gives the shard what it wants for a checkpoint.
