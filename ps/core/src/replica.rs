@@ -6,16 +6,16 @@
 //! ([`Standby`]). A new lineage begins before a standby is promoted. So the former primary can show nothing
 //! any more: it is fenced off.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use windlass_common::embedding::Tables;
 use windlass_common::ids::{Lineage, RunId, ShardId};
 use windlass_common::plan::Plan;
 use windlass_common::wire::{LogEntry, Report};
 
-use crate::SessionId;
-use crate::shard::{Effect, ReplicationError, Reply, Shard};
+use crate::shard::{Effect, ReplicationError, Reply, Shard, WAITING_NOTICE_S};
 use crate::store::PushedGradient;
+use crate::{SessionId, Time};
 
 /// What a gate does with an effect.
 #[derive(Debug)]
@@ -49,6 +49,8 @@ pub struct Gate {
     waiting: VecDeque<(u64, Released)>,
     /// Effects that wait for each session, and that no values may overtake.
     barred: BTreeMap<SessionId, u32>,
+    /// When keep-alives were last sent.
+    notified: Time,
 }
 
 impl Gate {
@@ -83,6 +85,24 @@ impl Gate {
         self.waiting.len()
     }
 
+    /// Whether the standby is still receiving the first entry. That holds the whole state, and can take minutes.
+    fn is_filling(&self) -> bool {
+        self.confirmed == 0
+    }
+
+    /// Sends keep-alives to the sessions whose replies wait for the standby to be filled.
+    pub fn tick(&mut self, now: Time, out: &mut Vec<Effect>) {
+        if !self.is_filling() || now.seconds_since(self.notified) < WAITING_NOTICE_S {
+            return;
+        }
+        self.notified = now;
+        let sessions = BTreeSet::from_iter(self.waiting.iter().filter_map(|(_, released)| match released {
+            Released::Effect(Effect::Reply { session, .. }) => Some(*session),
+            _ => None,
+        }));
+        out.extend(sessions.into_iter().map(|session| Effect::Reply { session, reply: Reply::Alive }));
+    }
+
     /// Decides whether an effect may be carried out or begun, or waits. Values are begun only for sessions
     /// that `may_begin` names. That pays where they take time on a network, and not only on a processor.
     pub fn pass(&mut self, effect: Effect, may_begin: impl FnOnce(SessionId) -> bool) -> Passed {
@@ -91,8 +111,9 @@ impl Gate {
             return Passed::Now(effect);
         }
         match effect {
+            // No keep-alive could follow an unfinished frame.
             Effect::Reply { session, reply: reply @ Reply::Values { .. } }
-                if !self.barred.contains_key(&session) && may_begin(session) =>
+                if !self.is_filling() && !self.barred.contains_key(&session) && may_begin(session) =>
             {
                 *self.barred.entry(session).or_default() += 1;
                 self.waiting.push_back((self.told, Released::End(session)));

@@ -43,7 +43,6 @@ pub(crate) fn encode(reply: Reply, codec: Codec, may_have_gaps: bool, held: Dura
         Reply::RestoreResidual { .. } => unreachable!("it is as many frames as there are clients"),
         Reply::ChunkResult { .. }
         | Reply::CallFailed { .. }
-        | Reply::Alive
         | Reply::Table(_)
         | Reply::Uploaded { .. }
         | Reply::Fetched { .. } => {
@@ -54,6 +53,7 @@ pub(crate) fn encode(reply: Reply, codec: Codec, may_have_gaps: bool, held: Dura
             return (body, Payload::Whole(payload));
         }
         Reply::Finished { examples } => Body::Finished { examples, held_us },
+        Reply::Alive => Body::Alive,
         Reply::Waiting { step, wait } => Body::Waiting { step, wait },
         Reply::Rejected { sequence, reason } => Body::Rejected { sequence, reason },
         Reply::NotReached { point, position } => Body::NotReached { point, position },

@@ -129,6 +129,7 @@ impl ShardExecutor {
     /// Lets the shard check its time limits, and passes on the records that have gathered.
     pub(super) fn tick(&mut self) {
         self.shard.handle(clock::now(), Event::Tick, &mut self.effects);
+        self.gate.tick(clock::now(), &mut self.effects);
         self.act();
         self.tell_records();
     }

@@ -213,15 +213,10 @@ impl Requests {
 impl Replies {
     /// The next reply that is more than a sign of life. A rejection is an error.
     pub(super) async fn next(&mut self) -> Result<Body, ClientError> {
-        loop {
-            let from = (&self.connection, self.shard);
-            match next_message(from, &mut self.receiver, &mut self.buffer, self.silence).await? {
-                Body::Alive => {}
-                Body::Rejected { reason, .. } | Body::Refused(reason) => {
-                    return Err(ClientError::Rejected(reason));
-                }
-                other => return Ok(other),
-            }
+        let from = (&self.connection, self.shard);
+        match next_message(from, &mut self.receiver, &mut self.buffer, self.silence).await? {
+            Body::Rejected { reason, .. } | Body::Refused(reason) => Err(ClientError::Rejected(reason)),
+            other => Ok(other),
         }
     }
 

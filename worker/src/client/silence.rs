@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rkyv::util::AlignedVec;
 use windlass_common::ids::ShardId;
-use windlass_common::wire::Body;
+use windlass_common::wire::{Body, Header};
 use windlass_transport::{Connection, FrameReceiver};
 
 use super::control_stream::next;
@@ -14,7 +14,7 @@ use super::error::ClientError;
 /// on a slow link. Heartbeats and keep-alives stay well below it.
 const TRANSFER_BYTES_MIN: u64 = 256 << 10;
 
-/// Reads the next message of a shard.
+/// Reads the next message of a shard, other than a keep-alive.
 pub(super) async fn next_message(
     (connection, shard): (&Connection, ShardId),
     receiver: &mut FrameReceiver,
@@ -27,6 +27,10 @@ pub(super) async fn next_message(
         let within = if carried.is_none() { silence / 10 } else { silence - silence / 10 };
         match next(receiver, buffer, shard, within).await {
             Err(ClientError::Silent { after, .. }) if after == within => {}
+            Ok(Header { body: Body::Alive, .. }) => {
+                carried = None;
+                continue;
+            }
             other => return other.map(|header| header.body),
         }
         let meter = connection.stats();

@@ -534,6 +534,23 @@ fn nobody_waits_for_a_point_beyond_the_end_on_a_copy() {
 }
 
 #[test]
+fn a_worker_gets_keep_alives_while_its_values_wait_for_a_standby_to_be_filled() {
+    let snapshot = Pair::new(&plan(modes()[1].clone())).primary.snapshot();
+    let (slices, clients) = (Vec::new(), Vec::new());
+    let reply = Reply::Values { step: Step(1), snapshot, have: None, slices, clients, in_place: false };
+    let (mut gate, mut sent) = (Gate::default(), Vec::new());
+    gate.number();
+    gate.shut();
+    assert!(matches!(gate.pass(Effect::Reply { session: SessionId(3), reply }, |_| true), Passed::Waits));
+    (1..=60).for_each(|second| gate.tick(Time(second * 1_000_000), &mut sent));
+    assert_eq!(sent.len(), 30);
+    for effect in sent {
+        let passed = gate.pass(effect, |_| true);
+        assert!(matches!(passed, Passed::Now(Effect::Reply { session: SessionId(3), reply: Reply::Alive })));
+    }
+}
+
+#[test]
 fn values_are_begun_past_acknowledgements_and_nothing_else() {
     let mut pair = Pair::new(&plan(modes()[1].clone()));
     let snapshot = pair.primary.snapshot();
@@ -554,6 +571,8 @@ fn values_are_begun_past_acknowledgements_and_nothing_else() {
     let recall = || to(Reply::RestoreResidual { residuals: Vec::new() });
     let unconfirmed = || {
         let mut gate = Gate::default();
+        gate.number();
+        gate.confirmed(1, &mut Vec::new());
         gate.shut();
         gate.number();
         gate
@@ -565,7 +584,7 @@ fn values_are_begun_past_acknowledgements_and_nothing_else() {
     );
     assert!(matches!(gate.pass(values(), |_| true), Passed::Waits), "in the middle of others");
     let mut shown = Vec::new();
-    gate.confirmed(1, &mut shown);
+    gate.confirmed(2, &mut shown);
     let [Released::Effect(first), Released::End(ended), Released::Effect(last)] = shown.as_slice() else {
         panic!("{shown:?}");
     };
