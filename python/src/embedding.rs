@@ -112,6 +112,8 @@ impl LocalTable {
             candidates: unsigned(&candidates)?.as_chunks().0.to_vec(),
         };
         let mut table = self.0.write();
+        let with_hint = |problem: String| PyValueError::new_err(problem.replace("; hint: ", "\nhint: "));
+        table.spec().check_room(&columns.ids).map_err(with_hint)?;
         let (layout, step) = (table.spec().layout(), table.step());
         table.insert(RecordKind::Row, &columns.row_records(layout, step));
         table.insert(RecordKind::Candidate, &columns.candidate_records(layout));

@@ -105,7 +105,7 @@ class Table:
         self.loaded_digest = _tree.digest(tensors[name] for name in ("seed", "ids", "weight"))
 
     def _checked(self, tensors: Tensors) -> Tensors:
-        weight, limit = tensors["weight"], self.settings["max_rows"]
+        weight = tensors["weight"]
         count = len(weight) if weight.ndim else 0
         tensors = {"ids": np.arange(count), "seed": np.array(self._seed), "step": np.array(0)} | tensors
         shapes = {"ids": [count], "weight": [count, self.dim], "last_step": [count], "seed": [], "step": []}
@@ -122,8 +122,6 @@ class Table:
         ids = np.sort(tensors["ids"])
         if len(repeated := ids[1:][ids[1:] == ids[:-1]]):
             raise ValueError(f"the id {repeated[0]} has more than one row")
-        if limit is not None and count > limit:
-            raise ValueError(f"there are {count} rows, but max_rows is {limit}")
         return tensors
 
     def _build(self, settings: dict[str, Any], tensors: Tensors) -> None:

@@ -118,6 +118,15 @@ def test_a_load_that_fails_keeps_the_rows(tensors, message):
     assert table(torch.tensor(7)).tolist() == [1, 1]
 
 
+def test_loaded_rows_are_never_evicted_without_a_new_id():
+    weight = torch.zeros(10_000, 2)
+    with pytest.raises(ValueError, match="raise max_rows to 12000"):
+        Embedding.from_pretrained(weight, max_rows=10_000)
+    table, optimizer = with_sgd(Embedding.from_pretrained(weight, freeze=False, max_rows=12_000))
+    step(table, optimizer, *range(10_000))
+    assert len(table.state_dict()["ids"]) == 10_000
+
+
 def test_rows_follow_the_dtype_of_the_model_and_work_under_compile():
     table, optimizer = with_sgd(Embedding(dim=2, init_range=0).bfloat16())
     step(torch.compile(torch.nn.Sequential(table, torch.nn.Identity()), backend="eager"), optimizer, 3)

@@ -65,13 +65,16 @@ impl TablesReader {
         if weight.is_none() {
             return Err(io::Error::other(format!("it lacks the tensor {}", spec.tensor_name("weight"))));
         }
-        if let Some(max_rows) = spec.max_rows.filter(|&max_rows| rows as u64 > max_rows) {
-            return Err(io::Error::other(format!(
-                "it has {rows} rows for {}, but max_rows is {max_rows}",
-                spec.name
-            )));
-        }
         let (ids, last_step) = (find("ids", Dtype::I64, &[rows])?, find("last_step", Dtype::I64, &[rows])?);
+        let read_ids = move |range: &Range<usize>| match ids {
+            Some(_) => self.read(ids, range, 1),
+            None => Ok(range.clone().map(|id| id as u64).collect()),
+        };
+        if spec.max_rows.is_some() {
+            let too_many =
+                |problem| io::Error::other(format!("in {}, {problem}", spec.tensor_name("weight")));
+            spec.check_room(&read_ids(&(0..rows))?).map_err(too_many)?;
+        }
         let state = find("optimizer_state", Dtype::F32, &[rows, layout.state])?;
         let candidates = find("candidates", Dtype::I64, &[waiting, 3])?;
         let scalar =
@@ -80,11 +83,7 @@ impl TablesReader {
 
         let row_blocks = blocks(rows, layout.block_records(RecordKind::Row)).map(move |range| {
             let columns = Columns {
-                ids: if ids.is_some() {
-                    self.read(ids, &range, 1)?
-                } else {
-                    range.clone().map(|id| id as u64).collect()
-                },
+                ids: read_ids(&range)?,
                 weight: self.read(weight, &range, layout.dim)?,
                 optimizer_state: self.read(state, &range, layout.state)?,
                 last_step: self.read(last_step, &range, 1)?,

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::hash;
 use super::optimizer::RowOptimizer;
 use super::record::RecordLayout;
+use crate::blob::even_part;
 use crate::ids::ShardId;
 use crate::layout::NAME_BYTES_MAX;
 use crate::placement::SHARDS_MAX;
@@ -118,6 +119,25 @@ impl TableSpec {
     /// The bucket of an id.
     pub fn bucket_of(&self, id: u64) -> u32 {
         hash::bucket(id, self.bucket_count())
+    }
+
+    /// Checks that rows with these distinct ids can be loaded without any of them being evicted.
+    ///
+    /// # Errors
+    /// If a bucket would be over its part of the row limit.
+    pub fn check_room(&self, ids: &[u64]) -> Result<(), String> {
+        let Some(max_rows) = self.max_rows else { return Ok(()) };
+        let (rows, buckets) = (ids.len() as u64, self.bucket_count());
+        let mut counts = vec![0; buckets as usize];
+        ids.iter().for_each(|&id| counts[self.bucket_of(id) as usize] += 1);
+        if (0..).zip(counts).all(|(bucket, count)| count <= even_part(max_rows, buckets, bucket).len()) {
+            return Ok(());
+        }
+        Err(format!(
+            "there are {rows} rows, but max_rows is {max_rows}, and eviction begins before a table is full; hint: \
+             raise max_rows to {}",
+            (rows.max(max_rows) * 6).div_ceil(5)
+        ))
     }
 
     /// The shard that owns an id.

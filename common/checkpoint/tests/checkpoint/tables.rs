@@ -49,11 +49,17 @@ fn part(table: &Table, shard: u32, shards: u32) -> Table {
 
 /// Writes checkpoint 2, after a checkpoint without tables. Only shard 0 has dense parameters.
 fn save(tables: &[Table], shards: u32) -> (Arc<FaultyStore>, Checkpoint) {
+    save_each(&vec![tables; shards as usize])
+}
+
+/// As `save`, with each shard's part taken from its own tables.
+fn save_each(of_shards: &[&[Table]]) -> (Arc<FaultyStore>, Checkpoint) {
+    let shards = of_shards.len() as u32;
     let dense = [cut(0, "w", 0, 1)];
     let store = holding([1], &dense);
     let mut files = write_shards(&*store, 2, &dense).unwrap();
     files.extend((1..shards).map(|shard| write_shard(&*store, 2, shard, &[], &[]).unwrap()));
-    for ShardFile { shard, rows, .. } in &mut files {
+    for (ShardFile { shard, rows, .. }, tables) in files.iter_mut().zip(of_shards) {
         let parts = Vec::from_iter(tables.iter().map(|table| part(table, *shard, shards)));
         *rows = write_rows(&*store, 2, *shard, parts.iter().map(Into::into).collect()).unwrap();
     }
@@ -80,6 +86,16 @@ fn tables_are_restored_on_any_number_of_shards() {
             );
         }
     }
+}
+
+#[test]
+fn shards_with_unequal_steps_keep_them_and_take_the_latest_when_resharded() {
+    let (_, checkpoint) = save_each(&[&trained(9), &trained(10), &trained(8)]);
+    let steps = |shards| {
+        let restored = |shard| checkpoint.read_tables(&specs(), ShardId(shard), shards).unwrap();
+        Vec::from_iter((0..shards).map(|shard| restored(shard).get(TableId(0)).unwrap().step()))
+    };
+    assert_eq!((steps(3), steps(2)), (vec![9, 10, 8], vec![10, 10]));
 }
 
 #[test]
@@ -220,6 +236,7 @@ fn a_plain_weight_matrix_is_loaded_only_if_it_fits() {
         (user, "lacks the tensor user.weight"),
         (TableSpec { dim: 2, ..item.clone() }, "shape [3, 2]"),
         (TableSpec { max_rows: Some(2), ..item.clone() }, "max_rows is 2"),
+        (TableSpec { max_rows: Some(3), buckets: Some(64), ..item.clone() }, "eviction begins"),
     ] {
         assert!(load(&spec).unwrap_err().to_string().contains(problem), "{problem}");
     }
