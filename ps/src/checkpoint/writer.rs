@@ -118,6 +118,7 @@ impl CheckpointWriter {
 /// Whether a training can go on from these values. If not, an earlier checkpoint is of more use.
 fn is_finite(image: &Image) -> bool {
     image.slices.iter().all(|slice| slice.values.iter().all(|value| value.is_finite()))
+        && image.tables.iter().all(|(_, table)| table.is_finite())
 }
 
 struct Work {

@@ -60,6 +60,13 @@ impl Table {
             as u64
     }
 
+    /// Whether no live row contains NaN or infinity.
+    pub fn is_finite(&self) -> bool {
+        let liveness = self.liveness(RecordKind::Row, self.step);
+        let mut live = self.rows.iter().flat_map(RecordMap::iter).filter(|stored| liveness.holds(stored));
+        live.all(|stored| self.layout.weights(stored).iter().all(|weight| weight.is_finite()))
+    }
+
     /// The live rows or candidates in blocks, ordered by bucket and then by id.
     pub fn records(&self, kind: RecordKind) -> impl Iterator<Item = Vec<u32>> + Send {
         self.records_at(kind, self.step)
