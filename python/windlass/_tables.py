@@ -1,7 +1,7 @@
 """Moves a model's embedding tables to the servers."""
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from ._errors import refused
@@ -48,9 +48,11 @@ class Tables:
         named = self._tables.items()
         return {tensor_name(name, key): a for name, table in named for key, a in table.tensors().items()}
 
-    def load(self, stored: Tensors) -> None:
-        """Loads all tables from the contents of a file."""
-        for name, table in self._tables.items():
+    def load_missing(self, read: Callable[[], Tensors]) -> None:
+        """Loads the tables that the script has not loaded itself, from the file that `read` returns."""
+        missing = {name: table for name, table in self._tables.items() if table.local is None}
+        stored = read() if missing else {}
+        for name, table in missing.items():
             keys = {tensor: tensor_name(name, tensor) for tensor in TENSORS}
             table.load({tensor: stored[key] for tensor, key in keys.items() if key in stored})
 

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 from faults import Trial, assert_identical
-from workspace import Workspace
+from workspace import Workspace, can_create_namespaces
 
 torch = pytest.importorskip("torch")
 
@@ -233,6 +233,65 @@ def test_a_run_that_fails_before_its_first_checkpoint_resumes_from_its_initial_m
         "windlass", "train", "--resume", "run", "--", *workspace.write(source), env={"WORKS": ""}
     )
     assert "[1.0, -1.0]" in resumed.stdout
+
+
+def test_a_table_that_a_restarted_script_does_not_load_starts_from_the_initial_model(workspace):
+    source = """
+        import os, faults, torch, windlass, windlass.torch
+        tables = torch.nn.ModuleList(windlass.torch.Embedding(dim=1) for _ in range(2))
+        optimizer = torch.optim.SGD(tables.parameters(), lr=1)
+        windlass.torch.join(tables, optimizer)
+        if os.path.exists("run-trial/paused"):
+            tables[0].load_state_dict({"weight": torch.zeros(1, 1)})
+        for step in windlass.steps(30):
+            optimizer.zero_grad()
+            sum(table(torch.tensor(0)) for table in tables).neg().backward()
+            optimizer.step()
+            faults.after_step(step)
+    """
+    save_file({f"{n}.weight": torch.full((1, 1), 100.0).numpy() for n in (0, 1)}, workspace.path / "first")
+    trial_of(workspace, source).kill_worker(f"{FLAGS} --init-from first", step=18)
+    exported = load_file(workspace.path / "run/model.tables.safetensors")
+    assert [exported[f"{n}.weight"].item() for n in (0, 1)] == [30, 130]
+
+
+def test_a_row_that_has_overflowed_is_not_checkpointed(workspace):
+    source = """
+        import time, torch, windlass, windlass.torch
+        table = windlass.torch.Embedding(dim=1)
+        optimizer = torch.optim.SGD(table.parameters(), lr=1e30)
+        windlass.torch.join(table, optimizer)
+        for step in windlass.steps(200):
+            optimizer.zero_grad()
+            (1e10 * table(torch.tensor(step))).backward()
+            optimizer.step()
+            time.sleep(0.01)
+    """
+    workspace.train(source, "--workers 1 --mode async --checkpoint-every 13steps")
+    assert "some parameters are not finite" in (workspace.path / "run/events.jsonl").read_text()
+    assert not workspace.events("checkpoint")
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not can_create_namespaces(), reason="needs root on Linux, and iproute2")
+def test_workers_wait_for_a_standby_that_takes_long_to_fill(workspace):
+    source = """
+        import torch, windlass, windlass.torch
+        table = windlass.torch.Embedding.from_pretrained(torch.zeros(500_000, 64), freeze=False)
+        optimizer = torch.optim.SGD(table.parameters(), lr=1)
+        windlass.torch.join(table, optimizer)
+        for _ in windlass.steps(200):
+            optimizer.zero_grad()
+            table(torch.tensor(0)).sum().neg().backward()
+            optimizer.step()
+    """
+    # The copy takes over 50 s, and a worker gives up on a shard that is silent for 30 s.
+    throttle = "ip link set lo up mtu 1500; tc qdisc add dev lo root tbf rate 20mbit burst 32k latency 5ms"
+    train = "windlass train --run-dir run --workers 1 --servers 2 --replicas 1 --restarts 0 --"
+    command = [*train.split(), *workspace.write(source)]
+    workspace.run("unshare", "--net", "sh", "-ec", f'{throttle}; exec "$@"', "sh", *command)
+    assert len(workspace.events("replicated")) == 2
+    assert load_file(workspace.path / "run/model.tables.safetensors")["weight"].sum() == 200 * 64
 
 
 def test_unsupported_settings_are_rejected(workspace):

@@ -5,13 +5,12 @@ import os
 import re
 import shutil
 import signal
-import subprocess
 import sys
 from pathlib import Path
 
 import blobs
 import pytest
-from workspace import ROOT
+from workspace import ROOT, can_create_namespaces
 
 MODES = {
     "sync": "--mode sync",
@@ -103,14 +102,6 @@ class Namespace:
         table = Path(f"/proc/{self.holder.pid}/net/dev").read_text()
         fields = re.search("eth0:(.*)", table)[1].split()
         return int(fields[0]), int(fields[8])
-
-
-def can_create_namespaces():
-    tools = all(map(shutil.which, ["ip", "unshare", "nsenter"]))
-    return (
-        tools
-        and subprocess.run(["unshare", "--net", "true"], capture_output=True, check=False).returncode == 0
-    )
 
 
 @pytest.mark.skipif(not can_create_namespaces(), reason="needs root on Linux, and iproute2")

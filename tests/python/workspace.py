@@ -4,6 +4,7 @@ import contextlib
 import importlib.util
 import json
 import os
+import shutil
 import subprocess
 import sys
 import textwrap
@@ -139,3 +140,12 @@ class Workspace(contextlib.ExitStack):
     def model(self, run: str = "run") -> dict[str, Any]:
         """The final parameters of a run, as NumPy arrays."""
         return pytest.importorskip("safetensors.numpy").load_file(self.path / run / "model.safetensors")
+
+
+def can_create_namespaces() -> bool:
+    """Whether a test can create network namespaces."""
+    tools = all(map(shutil.which, ["ip", "unshare", "nsenter"]))
+    return (
+        tools
+        and subprocess.run(["unshare", "--net", "true"], capture_output=True, check=False).returncode == 0
+    )

@@ -26,8 +26,8 @@ class TableSharing:
         if self._tables and self._peers.is_leader and point["tables"] != self._connection.initial_tables:
             path = launcher.directory / "model-before.safetensors" if launcher.extends else launcher.init_from
             path = path or (point["init_from"] if "repeats" in point else None)
-            if path and not self._tables.digest():
-                self._tables.load(_model_file.read(tables_file(Path(path))))
+            if path:
+                self._tables.load_missing(lambda: _model_file.read(tables_file(Path(path))))
             self._tables.reload_initial()
         self.adopt_loaded()
 
