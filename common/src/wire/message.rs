@@ -546,7 +546,7 @@ pub struct ShardReport {
     pub queue: u32,
     /// Pushes held for a step.
     pub held: u32,
-    /// Bytes of its values, optimizer state, embedding tables, held pushes and snapshots.
+    /// Bytes of its values, optimizer state, embedding tables, held pushes and dense snapshots.
     pub bytes: u64,
     /// Its part of each embedding table.
     pub tables: Vec<TableStatus>,

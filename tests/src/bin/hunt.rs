@@ -4,8 +4,8 @@
 //! plays one and prints what happened in it. Every third seed also plays a run of scripts, with collectives,
 //! publications and several trainings. `--only scripts` plays nothing else, and does so for every seed. Every
 //! seed also plays a study, with sites that come and go, and `--only studies` plays nothing else. Even seeds
-//! play their cluster and their averaging run once more with embedding tables, if the mode supports them.
-//! `--only tables` plays nothing else, and does so for every seed.
+//! play their cluster once more with embedding tables, if the mode supports them, and every sixth seed does so for
+//! its averaging run. `--only tables` plays nothing else, and does so for every seed.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -2,7 +2,7 @@
 //!
 //! Row gradients are part of a push or of a collective call, and so count exactly when that does.
 
-use windlass_common::embedding::{RecordKind, Table, Tables};
+use windlass_common::embedding::{RecordKind, Table};
 use windlass_common::ids::{Step, WorkerId};
 use windlass_common::wire::{Reject, RowGradients, RowRequest, TableStatus};
 
@@ -11,11 +11,6 @@ use crate::SessionId;
 use crate::store::PushedGradient;
 
 impl<B: PushedGradient> Shard<B> {
-    /// This shard's part of the embedding tables.
-    pub fn tables(&self) -> &Tables {
-        &self.tables
-    }
-
     pub(super) fn check_rows(&self, gradients: &[RowGradients]) -> Result<(), Reject> {
         self.tables.check_gradients(gradients).map_err(invalid)
     }
