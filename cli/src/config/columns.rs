@@ -11,22 +11,20 @@ use crate::ui::{remark_once, shell, warn_about};
 
 /// The most columns that a message lists.
 const LISTED_MAX: usize = 20;
-/// The usual names of the label column besides the default.
-const OTHER_LABELS: [&str; 5] = ["Label", "target", "Target", "class", "Class"];
 
 /// Loads the data of a new run, and adds its boolean and categorical columns to the plan's schema.
 ///
 /// # Errors
 /// If the data cannot be read, or a column cannot be a feature.
 pub(super) fn load(plan: &mut Plan, path: &Path, may_choose_label: bool) -> Outcome<Data> {
-    let mut loaded = data::load_for(plan, path);
-    if may_choose_label && lacks_label(&loaded, plan) {
-        loaded = load_with_other_label(plan, path).unwrap_or(loaded);
+    if may_choose_label && let Some(name) = data::other_label_column(path) {
+        plan.data.label_column = name.into();
+        remark_once(&format!("note: using `--label-column {name}`"));
     }
     // With `--init-from`, the model has already fixed the columns.
     let may_infer = plan.data.schema.features.is_empty();
     // Trying first saves numeric files a second read. A file with a text column fails on its first row.
-    let loaded = match loaded {
+    let loaded = match data::load_for(plan, path) {
         Err(DataError::Cell { .. } | DataError::NoValue { .. }) if may_infer => {
             infer(plan, path)?;
             data::load_for(plan, path)
@@ -40,22 +38,6 @@ pub(super) fn load(plan: &mut Plan, path: &Path, may_choose_label: bool) -> Outc
     announce(&plan.data.schema);
     warn_about([&loaded.train, &loaded.test]);
     Ok(loaded)
-}
-
-fn lacks_label(loaded: &Result<Data, DataError>, plan: &Plan) -> bool {
-    matches!(loaded, Err(DataError::NoColumn { sought, .. }) if *sought == plan.data.label_column)
-}
-
-/// Makes the first of [`OTHER_LABELS`] that the data has the plan's label column.
-fn load_with_other_label(plan: &mut Plan, path: &Path) -> Option<Result<Data, DataError>> {
-    let mut other = plan.clone();
-    let loaded = OTHER_LABELS.iter().find_map(|&name| {
-        other.data.label_column = name.into();
-        Some(data::load_for(&other, path)).filter(|loaded| !lacks_label(loaded, &other))
-    })?;
-    *plan = other;
-    remark_once(&format!("note: using `--label-column {}`", plan.data.label_column));
-    Some(loaded)
 }
 
 fn infer(plan: &mut Plan, path: &Path) -> Outcome<()> {

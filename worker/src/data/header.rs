@@ -36,6 +36,17 @@ impl Header {
             }
         }
     }
+
+    /// The number of columns, if the header has one of this name. A match below a row that is at least as wide is a
+    /// cell of the data, and does not count.
+    pub(super) fn width_with(text: &mut Text<'_>, sought: &str) -> Option<usize> {
+        let header = Self::find(text, sought).ok()?;
+        Index::of(&header.names).find(sought)?;
+        let last = header.names.iter().rposition(|name| !name.is_empty())?;
+        let mut above =
+            reader(text.start(), header.separator).into_byte_records().take(header.above).flatten();
+        above.all(|row| row.iter().skip(last).all(|cell| cell.trim_ascii().is_empty())).then_some(last + 1)
+    }
 }
 
 /// The header, if this is what separates the columns.

@@ -2,6 +2,7 @@
 //!
 //! This happens only when a run is planned. Every later reader takes the types from the plan.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -15,8 +16,10 @@ use super::rows::for_each_row;
 use super::source::Source;
 use super::table::quote;
 use super::text::{Text, decode};
-use super::{Columns, DataError};
+use super::{Columns, DataError, LABEL_COLUMN, table};
 
+/// The usual names of the label column besides the default, in order of preference. Letter case is ignored.
+pub const OTHER_LABEL_COLUMNS: [&str; 2] = ["target", "class"];
 /// The most categories that are inferred for a column. Each takes 4 bytes per row in memory.
 const CATEGORIES_MAX: usize = 100;
 /// A column with more categories than this needs two rows per category, or it is probably an identifier.
@@ -46,6 +49,20 @@ pub enum ColumnKind {
     Categorical(Vec<String>),
     /// Text that cannot be a feature. The string describes why.
     Unusable(String),
+}
+
+/// The one of [`OTHER_LABEL_COLUMNS`] that the header of a CSV file, or of `train.csv` in a directory, has in place of
+/// the default. Also `None` if the file is unreadable, which loading it reports.
+pub fn other_label_column(path: &Path) -> Option<&'static str> {
+    let file = if path.is_file() { path.to_owned() } else { table::find(path, "train").ok()?? };
+    let mut text = Text::open(&file, Source::open(&file).ok()?).ok()?;
+    if Header::width_with(&mut text, LABEL_COLUMN).is_some() {
+        return None;
+    }
+    // A title above the header may also contain such a name, but it is narrower.
+    let found =
+        OTHER_LABEL_COLUMNS.into_iter().filter_map(|name| Some((name, Header::width_with(&mut text, name)?)));
+    found.min_by_key(|&(_, width)| Reverse(width)).map(|(name, _)| name)
 }
 
 /// Reads the whole file, and infers the feature columns for which the schema lists no categories.

@@ -35,7 +35,7 @@ pub(crate) use early::{Early, load_begun};
 pub use error::DataError;
 pub use evaluate::{check_fit, score};
 pub use gathered::Gathered;
-pub use inference::{ColumnKind, InferredColumn};
+pub use inference::{ColumnKind, InferredColumn, OTHER_LABEL_COLUMNS, other_label_column};
 pub use owned::Owned;
 pub use partition::{FeatureNoise, deal_iid};
 pub(crate) use planned::moments;
