@@ -1,6 +1,7 @@
 //! Defines, in one table, which workloads and modes each flag applies to, and what it means when a run resumes.
 
 use windlass_common::plan::{Fedavg, LocalWork, Membership, Mode, OWN_MODEL, Plan};
+use windlass_worker::data::OTHER_LABEL_COLUMNS;
 
 use super::federated::{cohort_of, hosting, local_work, weights};
 use super::model_choice;
@@ -86,7 +87,7 @@ pub(super) const RULES: &[Rule] = &[
     rule("variable",           NoScript,        ANY,       Keeps(|c, p| c.settings.custom.variables.is_empty() || c.settings.custom.variables == p.model.variables)).not_for_ratings(),
     rule("examples",           NoScript,        ANY,       Keeps(|c, p| c.settings.custom.examples.is_none_or(|n| n == p.data.train_examples))).not_for_ratings(),
     rule("data",               NoScript,        ANY,       Changes),
-    rule("label-column",       NoScript,        ANY,       Keeps(|c, p| c.settings.data.label_column == p.data.label_column)).not_for_ratings(),
+    rule("label-column",       NoScript,        ANY,       Keeps(same_label_column)).not_for_ratings(),
     rule("drop-column",        NoScript,        ANY,       Keeps(|c, p| c.settings.data.drop_column == p.data.schema.dropped)).not_for_ratings(),
     // The scale depends on the data, so it is compared once they are loaded.
     rule("scale",              NoScript,        ANY,       Keeps(|_, _| true)).not_for_ratings(),
@@ -96,9 +97,9 @@ pub(super) const RULES: &[Rule] = &[
     rule("classes",            All,             ANY,       Keeps(|c, p| c.settings.data.classes.is_empty() || c.settings.data.classes == p.data.schema.classes)).not_for_ratings(),
     rule("validation",         NoScript,        ANY,       Keeps(|c, p| p.model.name == OWN_MODEL || c.settings.data.validation == p.data.validation)),
     rule("test-data",          Recommender,     ANY,       Changes),
-    rule("user-column",        Recommender,     ANY,       Keeps(|c, p| p.ratings().is_some_and(|r| c.settings.ratings.user_column == r.columns.user))),
-    rule("item-column",        Recommender,     ANY,       Keeps(|c, p| p.ratings().is_some_and(|r| c.settings.ratings.item_column == r.columns.item))),
-    rule("rating-column",      Recommender,     ANY,       Keeps(|c, p| p.ratings().is_some_and(|r| c.settings.ratings.rating_column == r.columns.rating))),
+    rule("user-column",        Recommender,     ANY,       Keeps(|c, p| p.ratings().is_some_and(|r| is_inherited(c, "user-column") || c.settings.ratings.user_column == r.columns.user))),
+    rule("item-column",        Recommender,     ANY,       Keeps(|c, p| p.ratings().is_some_and(|r| is_inherited(c, "item-column") || c.settings.ratings.item_column == r.columns.item))),
+    rule("rating-column",      Recommender,     ANY,       Keeps(|c, p| p.ratings().is_some_and(|r| is_inherited(c, "rating-column") || c.settings.ratings.rating_column == r.columns.rating))),
 
     rule("workers",            All,             ANY,       Changes),
     rule("servers",            All,             ANY,       Changes),
@@ -113,7 +114,7 @@ pub(super) const RULES: &[Rule] = &[
     rule("stall-timeout",      All,             ANY,       Changes),
 
     rule("epochs",             NoScript,        ANY,       Changes),
-    rule("batch-size",         NoScript,        ANY,       Keeps(|c, p| p.mode.local().map_or(c.batch_size() == Some(p.training.batch), |local| local.batch == local_work(c).batch))),
+    rule("batch-size",         NoScript,        ANY,       Keeps(|c, p| p.mode.local().map_or(c.batch_size_for(p.ratings().is_some()) == Some(p.training.batch), |local| local.batch == local_work(c).batch))),
     rule("lr",                 ServerOptimizer, ANY,       Changes),
     rule("optimizer",          ServerOptimizer, ANY,       Keeps(same_optimizer)),
     rule("weight-decay",       ServerOptimizer, ANY,       Keeps(|c, p| c.settings.optimization.weight_decay.is_none_or(|decay| { p.optimizer }.weight_decay_mut().copied() == Some(decay)))),
@@ -277,12 +278,17 @@ fn typed(config: &RunConfig) -> impl Iterator<Item = &'static Rule> {
 /// Checks that every flag that the user typed applies to a new run.
 pub(super) fn check(config: &RunConfig) -> Outcome<()> {
     let scope = Scope::of(config);
+    // Only rank 0 needs the run of `--init-from`. It reports an unreadable one when it completes the plan.
+    let is_model_unknown =
+        is_inherited(config, "model") && !scope.has_custom_model && config.requested_model().is_err();
     for rule in typed(config) {
         if config.stored_plan.is_some() && !scope.is_script && !WITH_STORED_PLAN.contains(&rule.flag) {
             return Err(Failure::usage(format!("`--{}` cannot be used with `--plan`", rule.flag))
                 .with_hint("the plan already has this setting, so edit the file or use flags only"));
         }
-        rule.check(scope, config.given.value(rule.flag))?;
+        if !(is_model_unknown && matches!(rule.workloads, Recommender)) {
+            rule.check(scope, config.given.value(rule.flag))?;
+        }
     }
     if scope.has_interval && !scope.has_custom_model {
         return Err(local_steps_need_a_script());
@@ -298,6 +304,17 @@ fn same_mode(config: &RunConfig, plan: &Plan) -> bool {
 /// Whether a flag is omitted, so that its setting follows from what the script declared when the run began.
 fn is_left_to_script(config: &RunConfig, flag: &str) -> bool {
     config.workload.script().is_some() && !config.given.has(flag)
+}
+
+/// Whether a flag is omitted, so that its setting comes from the run that `--init-from` names.
+fn is_inherited(config: &RunConfig, flag: &str) -> bool {
+    config.init_from.is_some() && !config.given.has(flag)
+}
+
+fn same_label_column(config: &RunConfig, plan: &Plan) -> bool {
+    let planned = plan.data.label_column.as_str();
+    config.settings.data.label_column == planned
+        || !config.given.has("label-column") && OTHER_LABEL_COLUMNS.contains(&planned)
 }
 
 fn same_optimizer(config: &RunConfig, plan: &Plan) -> bool {
@@ -320,8 +337,7 @@ fn same_scaling(config: &RunConfig, plan: &Plan) -> bool {
 fn same_model(config: &RunConfig, plan: &Plan) -> bool {
     match config.workload.has_custom_model() {
         true => plan.model.name == OWN_MODEL,
-        // Without `--model`, the model came from the run that `--init-from` names.
-        false if config.init_from.is_some() && !config.given.has("model") => true,
+        false if is_inherited(config, "model") => true,
         false => match &config.settings.data.model {
             Some(name) => *name == plan.model.name,
             None => model_choice::is_default(&plan.model.name),

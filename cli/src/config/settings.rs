@@ -22,7 +22,12 @@ const BUCKETS: u32 = 8;
 impl RunConfig {
     /// The batch size of a worker in modes that push gradients; `None` for `inf`.
     pub(super) fn batch_size(&self) -> Option<u32> {
-        let default = if self.recommender().is_some() { recommender::BATCH_SIZE } else { BATCH_SIZE };
+        self.batch_size_for(self.recommender().is_some())
+    }
+
+    /// As [`Self::batch_size`], for a run whose kind of model is known from its plan.
+    pub(super) fn batch_size_for(&self, is_recommender: bool) -> Option<u32> {
+        let default = if is_recommender { recommender::BATCH_SIZE } else { BATCH_SIZE };
         self.settings.optimization.batch_size.map_or(Some(default), |OrInf(size)| size)
     }
 
