@@ -244,6 +244,7 @@ impl Conditions {
         let settings = TrainingFlags { command, ..parse(&flags)? };
         let mut config = RunConfig::without_checkpoints(self.workload.clone(), settings, flags);
         (config.budget, config.evaluations_per_epoch) = (self.budget, SCRIPT_EVALUATIONS_PER_EPOCH);
+        config.is_compared = true;
         Ok(config)
     }
 

@@ -10,19 +10,24 @@ use crate::ui::remark_once;
 const STEPS_MIN: f64 = 200.0;
 
 impl RunConfig {
-    /// The default number of epochs is too low for a small table. Raises it if the model was chosen for the data, and
-    /// otherwise only points that out.
+    /// The default number of epochs is too low for a small table. Raises it if the model was chosen for the data and
+    /// the run is not part of a comparison, and otherwise only points that out.
     pub(super) fn lengthen_short_run(&self, plan: &mut Plan) {
         let has_default_length = self.settings.optimization.epochs.is_none()
             && self.budget.is_none()
             && plan.mode.local().is_none();
         let global_batch = u64::from(plan.training.batch) * u64::from(plan.cluster.workers);
-        let steps_per_epoch = plan.data.train_examples.div_ceil(global_batch) as f64;
-        let (steps, epochs) = (steps_per_epoch * plan.training.passes, (STEPS_MIN / steps_per_epoch).ceil());
+        // Batches span epochs, but a worker's batch is never larger than its data.
+        let examples = plan.data.train_examples as f64;
+        let examples_per_step = examples.min(global_batch as f64);
+        let steps = (plan.training.passes * examples / examples_per_step).round();
+        let epochs = (STEPS_MIN * examples_per_step / examples).ceil();
         if !has_default_length || plan.data.schema.features.is_empty() || steps >= STEPS_MIN / 2.0 {
             return;
         }
-        if !self.given.has("model") && !self.given.has("init-from") && plan.model.name != DEFAULT_MODEL {
+        let is_chosen =
+            !self.given.has("model") && !self.given.has("init-from") && plan.model.name != DEFAULT_MODEL;
+        if is_chosen && !self.is_compared {
             plan.training.passes = epochs;
             remark_once(&format!(
                 "note: using `--epochs {epochs}` for this small table; if accuracy is low, raise it"

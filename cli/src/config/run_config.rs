@@ -93,6 +93,8 @@ pub(crate) struct RunConfig {
     server_nodes: u32,
     /// How often to evaluate in modes without rounds, unless `--evaluate-every` is given.
     pub(super) evaluations_per_epoch: u64,
+    /// Whether the run is part of a comparison, so that its length must not depend on its mode or its workers.
+    pub(super) is_compared: bool,
     /// In a comparison, this replaces the length and the evaluation interval in `settings`.
     pub(crate) budget: Option<Budget>,
     /// In a comparison, the updates after which `train_clients` stops in a federated mode without rounds.
@@ -163,6 +165,7 @@ impl RunConfig {
             ranks: None,
             server_nodes: 0,
             evaluations_per_epoch: 1,
+            is_compared: false,
             budget: None,
             client_updates: None,
         }
