@@ -14,7 +14,7 @@ pub(crate) struct EvalFlags {
     /// Directory of a finished run, or a model file in it
     #[arg(value_name = "RUN")]
     pub(crate) run: PathBuf,
-    /// Data directory, or a CSV file whose rows are all evaluated [default: the run's test set]
+    /// Data directory, or a CSV file to evaluate on [default: the run's test set]
     #[arg(long, value_name = "PATH")]
     pub(crate) data: Option<PathBuf>,
     /// Also report the accuracy of each class

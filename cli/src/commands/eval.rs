@@ -1,19 +1,25 @@
 //! Implements `windlass eval`, which evaluates a trained model on test data.
 
+use std::path::Path;
+
 use windlass_common::exit::Exit;
 use windlass_common::plan::{Plan, RatingSchema};
-use windlass_worker::data::ratings::{RatingData, RatingFiles, Ratings};
+use windlass_worker::data::ratings::{RatingData, RatingFiles, Ratings, TestRatings};
+use windlass_worker::data::{self, DataError};
 use windlass_worker::models::Score;
 
 use crate::args::EvalFlags;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::dataset;
+use crate::evaluation::ratings::columns_in;
 use crate::evaluation::recommender::Recommender;
 use crate::evaluation::scorer::{self, Scorer};
 use crate::run_dir::model_file;
 use crate::ui::format::{counted, grouped, percent, rating};
 
 const OTHER_DATA: &str = "note: the model is evaluated on the given data, not on the run's own test set";
+const TRAINING_DATA: &str = "warning: this file includes the training rows, so this is not a test result\n\
+                             hint: omit `--data` to evaluate on the run's test set";
 
 /// Evaluates a run's model and prints its accuracy and loss, or its RMSE.
 ///
@@ -29,7 +35,12 @@ pub(crate) fn run(flags: &EvalFlags) -> Outcome<()> {
     crate::ui::warn_about([scorer.train(), scorer.test()]);
     // The plan has no fingerprint if each worker loaded its own data.
     if !same_data && !plan.data.fingerprint.is_empty() {
-        crate::ui::remark(OTHER_DATA);
+        let is_training_file = flags.data.as_deref().is_some_and(|path| {
+            path.is_file()
+                && data::load_for(&plan, path)
+                    .is_ok_and(|data| dataset::fingerprint(&data) == plan.data.fingerprint)
+        });
+        crate::ui::remark(if is_training_file { TRAINING_DATA } else { OTHER_DATA });
     }
     let score = scorer.score(&parameters, scorer::all_cores()).or_exit(Exit::System)?;
     let classes = if flags.by_class { by_class(&plan, &scorer, &parameters)? } else { Vec::new() };
@@ -82,17 +93,13 @@ fn evaluate_recommender(
         return Err(Failure::usage("`--by-class` requires a classifier").with_hint("remove the flag"));
     }
     let path = dataset::locate(plan, flags.data.as_deref())?;
-    let test = match flags.data {
-        None => RatingData::load(plan, schema, path).and_then(|data| data.test.load(&schema.columns)),
-        Some(_) if path.is_dir() => {
-            RatingFiles::part(path, "test").and_then(|file| Ratings::read(&file, &schema.columns))
+    let (test, same_data) = match flags.data {
+        None => {
+            RatingData::load(plan, schema, path).and_then(|data| Ok((data.test.load(&schema.columns)?, true)))
         }
-        Some(_) => Ratings::read(path, &schema.columns),
-    };
-    let test = test.or_exit(Exit::Input)?;
-    if flags.data.is_some() {
-        crate::ui::remark(OTHER_DATA);
+        Some(_) => given_ratings(plan, schema, path),
     }
+    .or_exit(Exit::Input)?;
     let (loss, count) = (model.squared_error(&test), test.values.len() as u64);
     let unknown =
         test.users.iter().zip(&test.items).filter(|&(&user, &item)| !model.knows(user, item)).count();
@@ -105,7 +112,7 @@ fn evaluate_recommender(
             "examples_unknown": unknown,
             "test_rmse": loss.sqrt(),
             "test_loss": loss,
-            "same_data": flags.data.is_none(),
+            "same_data": same_data,
         });
         return crate::ui::print(&format!("{result:#}\n"));
     }
@@ -115,4 +122,22 @@ fn evaluate_recommender(
         counted(count, "rating"),
         grouped(unknown as u64)
     ))
+}
+
+/// The ratings to evaluate on for `--data`, and whether they are the run's own test set.
+fn given_ratings(plan: &Plan, schema: &RatingSchema, path: &Path) -> Result<(Ratings, bool), DataError> {
+    // Loading fails unless the fingerprint matches.
+    let may_be_own = path.is_file() && !plan.data.fingerprint.is_empty();
+    let own = may_be_own.then(|| RatingData::load(plan, schema, path).ok()).flatten().map(|data| data.test);
+    if let Some(TestRatings::HeldOut(test)) = own {
+        crate::ui::remark(
+            "note: this is the run's training file, so only its held-out ratings are evaluated",
+        );
+        return Ok((test, true));
+    }
+    let file = if path.is_dir() { RatingFiles::part(path, "test")? } else { path.to_owned() };
+    let ratings = Ratings::read(&file, &columns_in(&file, plan))?;
+    let is_trained = own.is_some() || ratings.fingerprint() == plan.data.fingerprint;
+    crate::ui::remark(if is_trained { TRAINING_DATA } else { OTHER_DATA });
+    Ok((ratings, false))
 }

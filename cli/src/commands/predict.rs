@@ -9,6 +9,7 @@ use windlass_worker::models::by_name;
 
 use crate::args::PredictFlags;
 use crate::error::{Failure, OrExit, Outcome};
+use crate::evaluation::ratings::columns_in;
 use crate::evaluation::recommender::Recommender;
 use crate::run_dir::model_file;
 use crate::ui::format::{counted, rating};
@@ -23,7 +24,8 @@ const BATCH_SIZE: u32 = 1000;
 pub(crate) fn run(flags: &PredictFlags) -> Outcome<()> {
     let (plan, file) = model_file::find_built_in(&flags.run)?;
     if let Some(schema) = plan.ratings() {
-        return predict_ratings(flags, &schema.columns, &Recommender::load(&file, &plan, schema.scale)?);
+        let columns = columns_in(&flags.data, &plan);
+        return predict_ratings(flags, &columns, &Recommender::load(&file, &plan, schema.scale)?);
     }
     let parameters = model_file::load(&file, &plan)?;
     let classes = &plan.data.schema.classes;

@@ -1,10 +1,13 @@
 //! Finds the user, item and rating columns from the first record of a file.
 
+use std::path::Path;
+
 use windlass_common::plan::RatingColumns;
 
 use super::records::Records;
 use crate::data::DataError;
 use crate::data::header::Index;
+use crate::data::table::quote;
 use crate::data::text::decode;
 
 /// Each role with its usual [normalized](normalize) names, the most specific first.
@@ -17,9 +20,46 @@ const ROLES: [(&str, &str); 3] = [
     ),
     ("rating", "rating ratings bookrating userrating starrating stars overall score"),
 ];
+const ITEM: usize = 1;
 const RATING: usize = 2;
 /// An error lists at most this many characters of the header.
 const LISTED_CHARS_MAX: usize = 200;
+
+/// Adapts the `columns` that were specified for the file `original` to another `file`.
+///
+/// If `file` has a header, a position gives way to the name that it has in `original`, or else to a usual name.
+/// `original` need not exist. An unreadable `file` changes nothing, because reading its ratings reports that.
+pub fn adapt_columns(columns: &RatingColumns, original: &Path, file: &Path) -> RatingColumns {
+    let fields = first_record(file).map(|records| fields_of(&records)).unwrap_or_default();
+    let original =
+        first_record(original).and_then(|records| ColumnPositions::find(&records, columns, true).ok());
+    let names =
+        original.filter(|original| original.has_header).map(|original| original.fields).unwrap_or_default();
+    let flags = [&columns.user, &columns.item, &columns.rating].map(Option::as_deref);
+    let named = [0, 1, 2].map(|role| {
+        let Some(position) = flags[role].and_then(parse_position) else {
+            return find_name(&fields, role, flags[role]);
+        };
+        let usual = || {
+            let used = [find_name(&fields, 0, None)];
+            find_name(&fields, role, None).filter(|&found| rival_of_title(&fields, found, &used).is_none())
+        };
+        names.get(position).and_then(|name| find_name(&fields, role, Some(name))).or_else(usual)
+    });
+    if fields == names || named.iter().flatten().count() < 2 {
+        return columns.clone();
+    }
+    let [user, item, rating] =
+        [0, 1, 2].map(|role| match (flags[role].and_then(parse_position), named[role]) {
+            // A name that is a number would be taken for a position.
+            (Some(_), Some(found)) if parse_position(&fields[found]).is_some() => {
+                Some((found + 1).to_string())
+            }
+            (Some(_), Some(found)) => Some(fields[found].clone()),
+            _ => flags[role].map(str::to_owned),
+        });
+    RatingColumns { user, item, rating }
+}
 
 /// The columns of one file.
 pub(super) struct ColumnPositions {
@@ -28,6 +68,8 @@ pub(super) struct ColumnPositions {
     /// `None` if the ratings are not needed.
     pub(super) rating: Option<usize>,
     pub(super) has_header: bool,
+    /// The first record.
+    fields: Vec<String>,
 }
 
 impl ColumnPositions {
@@ -37,9 +79,9 @@ impl ColumnPositions {
         columns: &RatingColumns,
         needs_rating: bool,
     ) -> Result<Self, DataError> {
-        let fields = Vec::from_iter(records.record.iter().map(|field| decode(field).into_owned()));
+        let fields = fields_of(records);
         let flags = [&columns.user, &columns.item, &columns.rating].map(Option::as_deref);
-        let numbered = flags.map(|flag| flag?.parse::<usize>().ok()?.checked_sub(1));
+        let numbered = flags.map(|flag| parse_position(flag?));
         let named =
             [0, 1, 2].map(|role| find_name(&fields, role, flags[role].filter(|_| numbered[role].is_none())));
         // One match may be an id such as `user`. A word in place of the rating can only be a column name.
@@ -60,8 +102,52 @@ impl ColumnPositions {
                 "pass all of `--user-column`, `--item-column` and `--rating-column`",
             ));
         }
-        Ok(Self { user, item, rating, has_header })
+        if has_header
+            && flags[ITEM].is_none()
+            && let Some(rival) = rival_of_title(&fields, item, &[Some(user), rating])
+        {
+            return Err(records.error(
+                format!("the items may be in {:?} or in {:?}", quote(rival), quote(&fields[item])),
+                "train with `--item-column` to choose one, or remove the other column",
+            ));
+        }
+        Ok(Self { user, item, rating, has_header, fields })
     }
+
+    pub(super) fn describe(&self) -> String {
+        let roles = ROLES.iter().zip([Some(self.user), Some(self.item), self.rating]);
+        let described = roles.filter_map(|((role, _), position)| match self.has_header {
+            true => Some(format!("{role} {:?}", quote(&self.fields[position?]))),
+            false => Some(format!("{role} {}", position? + 1)),
+        });
+        Vec::from_iter(described).join(", ")
+    }
+}
+
+/// Skips a pipe, which can be read only once.
+fn first_record(file: &Path) -> Option<Records<'_>> {
+    let mut records = file.is_file().then(|| Records::open(file))?.ok()?;
+    records.advance().ok()?.then_some(records)
+}
+
+fn fields_of(records: &Records<'_>) -> Vec<String> {
+    records.record.iter().map(|field| decode(field).into_owned()).collect()
+}
+
+fn parse_position(flag: &str) -> Option<usize> {
+    flag.parse::<usize>().ok()?.checked_sub(1)
+}
+
+/// An unused column such as `hotel_id`, if `item` is a title, which may be that of a review. A plain `id` numbers the rows.
+fn rival_of_title<'a>(fields: &'a [String], item: usize, used: &[Option<usize>]) -> Option<&'a String> {
+    if normalize(&fields[item]) != "title" {
+        return None;
+    }
+    let unused = (0..fields.len()).filter(|&position| !used.contains(&Some(position)));
+    unused.map(|position| &fields[position]).find(|field| {
+        let name = normalize(field);
+        name != "id" && (name.ends_with("id") || name.ends_with("asin"))
+    })
 }
 
 /// The position of `name`, or without one, of a usual name for the role.

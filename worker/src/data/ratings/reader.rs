@@ -70,6 +70,11 @@ impl<'a> RatingReader<'a> {
         self.positions.has_header
     }
 
+    /// The columns that are read, by name or by position, for a message.
+    pub fn describe_columns(&self) -> String {
+        self.positions.describe()
+    }
+
     /// The next row; `None` at the end of the file.
     ///
     /// # Errors
