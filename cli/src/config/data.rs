@@ -146,12 +146,28 @@ impl RunConfig {
 
     /// The built-in model of `--model`, or else of the run that `--init-from` names.
     pub(super) fn requested_model(&self) -> Outcome<Option<String>> {
-        match (
-            &self.settings.data.model,
-            self.initial_model_file()?.map(|file| file.with_file_name(PLAN_FILE)),
-        ) {
-            (None, Some(plan)) if plan.exists() => Ok(Some(read_plan(&plan)?.model.name)),
-            (model, _) => Ok(model.clone()),
+        match &self.settings.data.model {
+            Some(model) => Ok(Some(model.clone())),
+            None => Ok(self.initial_plan()?.map(|plan| plan.model.name)),
+        }
+    }
+
+    /// The plan of the run that `--init-from` names, unless the model file has been copied out of it.
+    pub(super) fn initial_plan(&self) -> Outcome<Option<Plan>> {
+        let file = self.initial_model_file()?.map(|file| file.with_file_name(PLAN_FILE));
+        file.filter(|file| file.exists()).map(|file| read_plan(&file)).transpose()
+    }
+
+    /// Warns if the test set is held out of other data than that of the initial run, because the split then differs.
+    pub(super) fn warn_if_split_differs(&self, plan: &Plan, remedy: &str) {
+        if let Ok(Some(initial)) = self.initial_plan()
+            && !plan.data.fingerprint.is_empty()
+            && initial.data.fingerprint != plan.data.fingerprint
+        {
+            remark_once(&format!(
+                "warning: the training data differs from that of the `--init-from` run, so other rows are held out for \
+                 testing; if that run trained on some of them, the test results will be too good\nhint: {remedy}"
+            ));
         }
     }
 
@@ -223,6 +239,12 @@ impl RunConfig {
         let split = dataset::split(plan, &loaded)?;
         plan.data.path = utf8(&path)?;
         plan.data.fingerprint = if is_private { String::new() } else { dataset::fingerprint(&loaded) };
+        if path.is_file() {
+            self.warn_if_split_differs(
+                plan,
+                "pass a `--data` directory with train.csv and a separate test.csv",
+            );
+        }
         plan.data.schema = schema(plan, &loaded);
         plan.data.schema.scale = self.scale_of(&plan.data.schema, &plan.model, &loaded.train);
         plan.clients.sizes = split.as_ref().map_or_else(Vec::new, |split| split.sizes());

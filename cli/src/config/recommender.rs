@@ -5,12 +5,12 @@ use std::path::Path;
 use windlass_common::exit::Exit;
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{Mode, Model, Plan, RatingColumns, RatingScale, RatingSchema};
-use windlass_worker::data::ratings::{RatingData, RatingReader, Ratings};
+use windlass_worker::data::ratings::{RatingData, RatingFiles, RatingReader, Ratings};
 use windlass_worker::models::MatrixFactorization;
 
 use super::run_config::{LR_FACTOR_MAX, RunConfig, utf8};
 use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::ratings::RatingScorer;
+use crate::evaluation::ratings::{RatingScorer, columns_in};
 use crate::run_dir::{PLAN_FILE, read_plan};
 use crate::ui::format::counted;
 use crate::ui::remark_once;
@@ -25,9 +25,10 @@ const DECAY_PER_NOISE: f64 = 0.4;
 const DECAY_MAX: f64 = 0.2;
 
 impl RunConfig {
-    /// The name of the model of a new run, if that is the recommender.
+    /// The name of the model of a new run, if that is known to be the recommender. A rank other than 0 may lack the run
+    /// of `--init-from`.
     pub(super) fn recommender(&self) -> Option<String> {
-        let name = self.settings.data.model.clone().or_else(|| self.requested_model().ok()?)?;
+        let name = self.requested_model().ok()??;
         (MatrixFactorization::is_named(&name) && !self.workload.has_custom_model()).then_some(name)
     }
 
@@ -72,6 +73,15 @@ impl RunConfig {
             Failure::usage(format!("the model {} requires `--data`", plan.model.name))
                 .with_hint("pass a file with a user, an item and a rating on each line")
         })?;
+        let files = RatingFiles::find(&path, &schema).or_exit(Exit::Input)?;
+        if let Some(initial) = self.initial_plan()? {
+            let (typed, inherited) = (schema.columns, columns_in(&files.train, &initial));
+            schema.columns = RatingColumns {
+                user: typed.user.or(inherited.user),
+                item: typed.item.or(inherited.item),
+                rating: typed.rating.or(inherited.rating),
+            };
+        }
         let data = RatingData::load(plan, &schema, &path).or_exit(Exit::Input)?;
         if plan.data.validation > 0
             && let Some(test_path) = &schema.test_path
@@ -91,11 +101,15 @@ impl RunConfig {
         plan.data.schema.ratings = Some(schema.clone());
         check_partitions(plan)?;
         remark_once(&format!(
-            "note: the training set has {} by {} for {}",
+            "note: the training set has {} by {} for {} (columns: {})",
             counted(count, "rating"),
             counted(users, "user"),
-            counted(items, "item")
+            counted(items, "item"),
+            RatingReader::open(&files.train, &schema.columns).or_exit(Exit::Input)?.describe_columns()
         ));
+        if files.test.is_none() {
+            self.warn_if_split_differs(plan, "pass `--test-data` with ratings that neither run trains on");
+        }
         if let Some((kind, _)) = [("user", users), ("item", items)].iter().find(|(_, ids)| *ids == count) {
             remark_once(&format!(
                 "warning: every {kind} has only one rating, so the file may have been misread\nhint: each line needs \
