@@ -147,8 +147,48 @@ def test_a_small_table_of_counts_with_a_target_column_needs_no_flags(workspace, 
     notes = windlass("train --data data.csv --run-dir run").stderr
     assert "using `--label-column target`" in notes and "using `--epochs" in notes
     assert workspace.summary()["test_accuracy"] > 0.95
-    windlass("eval run --data data.csv")
+    assert "includes the training rows" in windlass("eval run --data data.csv").stderr
     assert "has no column label" in windlass("plan --data data.csv --label-column label", code=3).stderr
+
+
+@pytest.mark.parametrize("store", ["Target", "Label"])
+def test_the_label_column_is_chosen_from_the_header_only(workspace, windlass, store):
+    rows = f"Aldi,3.5,no\n{store},12.5,yes\n" * 20
+    for header in "store,amount,class", ",amount,Class", "Target,90\nstore,amount,class":
+        (workspace.path / "data.csv").write_text(f"{header}\n{rows}")
+        data = tomllib.loads(windlass("plan --data data.csv").stdout)["data"]
+        assert (data["label_column"], data["schema"]["classes"]) == ("class", ["no", "yes"])
+    (workspace.path / "data.csv").write_text("store,amount,outcome\n" + rows.replace("Label", "Class"))
+    assert "has no column label" in windlass("plan --data data.csv", code=3).stderr
+
+
+def test_join_accepts_the_settings_that_it_chose(workspace, save, windlass):
+    save(customers().rename(columns={"label": "target"}))
+    join = "windlass join run --host 127.0.0.1 --workers 2 --data data.csv".split()
+    finish(*reversed([workspace.start(*join, env={"WINDLASS_RANK": rank}) for rank in "01"]))
+    assert "is complete" in workspace.run(*join, env={"WINDLASS_RANK": "0"}).stdout
+
+
+def test_a_small_table_gets_200_steps(workspace, save, windlass):
+    # An epoch of 200 training rows is just over one step of three workers.
+    save(customers(240))
+    assert "using `--epochs 192`" in windlass("plan --data data.csv").stderr
+    assert "about 8 steps" in windlass(f"plan --data data.csv --model {MODEL}").stderr
+
+
+def test_compare_gives_a_small_table_one_budget(workspace, save, windlass):
+    save(customers())
+    windlass("compare --data data.csv --modes sync --batch-size 64 --vary workers=1,2 --seeds 1")
+    plans = [tomllib.loads(file.read_text()) for file in workspace.path.rglob("plan.toml")]
+    assert [plan["training"]["passes"] for plan in plans] == [8, 8]
+
+
+def test_init_from_warns_if_other_rows_are_held_out(save, windlass):
+    save(customers()[:500])
+    save(customers(), "grown.csv")
+    windlass("train --data data.csv --epochs 1 --run-dir run")
+    for file, warns in ("data.csv", False), ("grown.csv", True):
+        assert ("too good" in windlass(f"train --init-from run --data {file} --epochs 1").stderr) == warns
 
 
 def test_defaults_that_may_not_suit_a_table_are_pointed_out(save, windlass):

@@ -117,6 +117,50 @@ def test_eval_predict_and_report(workspace, model):
     assert f"{model.rmse(TEST) ** 2:.4f}" in windlass(workspace, "report run --out report")
 
 
+def test_eval_recognizes_the_training_file(workspace, model):
+    assert "not a test result" in workspace.run(*"windlass eval run --data train.csv".split()).stderr
+    train(workspace, "split", "--data train.csv --epochs 1 --validation 100")
+    expected = windlass(workspace, "eval split --json")
+    (workspace.path / "train.csv").rename(workspace.path / "moved.csv")
+    result = workspace.run(*"windlass eval split --json --data moved.csv".split())
+    assert result.stdout == expected and "held-out" in result.stderr
+
+
+@pytest.mark.parametrize("header", ["", "film,user,rating,item\n"])
+def test_column_positions_carry_over_to_files_of_the_same_layout(workspace, header):
+    write(workspace.path / "train.csv", TRAINING, header, "{i},{u},{r},0\n")
+    write(workspace.path / "same.csv", TRAINING[:2000], header, "{i},{u},{r},0\n")
+    write(workspace.path / "named.csv", TRAINING[:2000])
+    model = train(workspace, "run", "--data train.csv --user-column 2 --item-column 1 --epochs 1")
+    for name in "same", "named":
+        assert len(train(workspace, name, f"--init-from run --data {name}.csv --epochs 1").items) == ITEMS
+        result = json.loads(windlass(workspace, f"eval run --json --data {name}.csv"))
+        assert result["test_rmse"] == pytest.approx(model.rmse(TRAINING[:2000]), rel=1e-5)
+        assert "\n{},{},".format(*TRAINING[0]) in windlass(workspace, f"predict run --data {name}.csv")[:30]
+
+
+def test_the_chosen_columns_are_named(finished):
+    assert '(columns: user "user", item "item", rating "rating")' in finished[1].stderr
+
+
+def test_init_from_warns_if_other_ratings_are_held_out(workspace, model):
+    train(workspace, "old", "--data train.csv --epochs 1")
+    write(workspace.path / "grown.csv", TRAINING + TEST)
+    for data, warns in ("train.csv", False), ("grown.csv", True), ("grown.csv --test-data test.csv", False):
+        result = workspace.run(*TRAIN, *f"--init-from old --epochs 1 --data {data}".split())
+        assert ("too good" in result.stderr) == warns
+
+
+def test_only_the_first_start_of_rank_0_needs_the_initial_run(workspace, model):
+    assert "neither a model file nor a run" in windlass(workspace, f"train --init-from gone {FILES}", code=3)
+    train(workspace, "old", f"{FILES} --user-column 1 --epochs 1")
+    join = f"windlass join new --host 127.0.0.1 --workers 2 {FILES} --epochs 1 --init-from".split()
+    sources = {"1": "gone", "0": "old"}
+    for node in [workspace.start(*join, old, env={"WINDLASS_RANK": rank}) for rank, old in sources.items()]:
+        node.finish()
+    assert "is complete" in workspace.run(*join, "gone", env={"WINDLASS_RANK": "0"}).stdout
+
+
 def test_a_finished_run_can_be_repeated_and_extended(workspace, model):
     windlass(workspace, "train --plan run/plan.toml --run-dir again")
     assert Export(workspace.path / "again").bits() == model.bits()
