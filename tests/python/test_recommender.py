@@ -139,6 +139,18 @@ def test_column_positions_carry_over_to_files_of_the_same_layout(workspace, head
         assert "\n{},{},".format(*TRAINING[0]) in windlass(workspace, f"predict run --data {name}.csv")[:30]
 
 
+def test_init_from_does_not_turn_recognized_names_into_flags(workspace):
+    write(workspace.path / "plain.csv", TRAINING, "", "{r},{i},{u}\n")
+    write(workspace.path / "movies.csv", TRAINING, "userId,movieId,rating\n")
+    write(workspace.path / "test.csv", TEST)
+    train(workspace, "old", "--data plain.csv --user-column 3 --item-column 2 --rating-column 1 --epochs 1")
+    model = train(workspace, "new", "--init-from old --data movies.csv --epochs 1")
+    result = json.loads(windlass(workspace, "eval new --json --data test.csv"))
+    assert result["test_rmse"] == pytest.approx(model.rmse(TEST), rel=1e-5)
+    (workspace.path / "pairs.csv").write_text("1,2\n")
+    assert 'name the column "user" in a header' in windlass(workspace, "predict old --data pairs.csv", code=3)
+
+
 def test_the_chosen_columns_are_named(finished):
     assert '(columns: user "user", item "item", rating "rating")' in finished[1].stderr
 

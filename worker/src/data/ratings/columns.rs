@@ -36,21 +36,22 @@ pub fn adapt_columns(columns: &RatingColumns, original: &Path, file: &Path) -> R
     let names =
         original.filter(|original| original.has_header).map(|original| original.fields).unwrap_or_default();
     let flags = [&columns.user, &columns.item, &columns.rating].map(Option::as_deref);
+    let usual = |role| {
+        let used = [find_name(&fields, 0, None)];
+        find_name(&fields, role, None).filter(|&found| rival_of_title(&fields, found, &used).is_none())
+    };
     let named = [0, 1, 2].map(|role| {
         let Some(position) = flags[role].and_then(parse_position) else {
             return find_name(&fields, role, flags[role]);
         };
-        let usual = || {
-            let used = [find_name(&fields, 0, None)];
-            find_name(&fields, role, None).filter(|&found| rival_of_title(&fields, found, &used).is_none())
-        };
-        names.get(position).and_then(|name| find_name(&fields, role, Some(name))).or_else(usual)
+        names.get(position).and_then(|name| find_name(&fields, role, Some(name))).or_else(|| usual(role))
     });
     if fields == names || named.iter().flatten().count() < 2 {
         return columns.clone();
     }
     let [user, item, rating] =
         [0, 1, 2].map(|role| match (flags[role].and_then(parse_position), named[role]) {
+            (Some(_), Some(found)) if usual(role) == Some(found) => None,
             // A name that is a number would be taken for a position.
             (Some(_), Some(found)) if parse_position(&fields[found]).is_some() => {
                 Some((found + 1).to_string())
@@ -173,6 +174,7 @@ fn missing_column(records: &Records<'_>, fields: &[String], role: usize, flag: O
     let (name, listed) =
         (ROLES[role].0, String::from_iter(format!("{fields:?}").chars().take(LISTED_CHARS_MAX)));
     let sought = flag.map_or_else(String::new, |flag| format!(" {flag:?}"));
+    let expected = flag.filter(|flag| parse_position(flag).is_none()).unwrap_or(name);
     let limitation = match (role, flag) {
         (RATING, None) => {
             "mf needs explicit ratings, and cannot learn from clicks or purchases alone. If there are ratings, "
@@ -181,6 +183,7 @@ fn missing_column(records: &Records<'_>, fields: &[String], role: usize, flag: O
     };
     records.error(
         format!("found no {name} column{sought} among {listed}"),
-        format!("{limitation}train with `--{name}-column`, which takes a name or a position from 1"),
+        format!("{limitation}name the column {expected:?} in a header line, or train with `--{name}-column`, which takes \
+             a name or a position from 1"),
     )
 }
