@@ -19,7 +19,7 @@ pub(super) fn has_happened(before: Option<&Status>, now: &Status) -> bool {
 /// Says where the run resumes and how much it has lost.
 pub(super) fn message(before: Option<&Status>, now: &Status) -> String {
     if now.checkpoints.is_kept {
-        return "resuming from the standbys; no steps are lost".into();
+        return "resuming from the standbys; no completed step is lost".into();
     }
     let resuming = match now.checkpoints.newest {
         Some(checkpoint) => format!("resuming from checkpoint {}", checkpoint.number),
@@ -101,7 +101,7 @@ mod tests {
         );
         assert_eq!(message(None, &after), "restarting from the beginning");
         after.checkpoints.is_kept = true;
-        assert_eq!(message(Some(&before), &after), "resuming from the standbys; no steps are lost");
+        assert_eq!(message(Some(&before), &after), "resuming from the standbys; no completed step is lost");
     }
 
     #[test]
