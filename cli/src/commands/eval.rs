@@ -9,9 +9,9 @@ use windlass_worker::data::{self, DataError};
 use windlass_worker::models::Score;
 
 use crate::args::EvalFlags;
+use crate::config::columns_in;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::dataset;
-use crate::evaluation::ratings::columns_in;
 use crate::evaluation::recommender::Recommender;
 use crate::evaluation::scorer::{self, Scorer};
 use crate::run_dir::model_file;

@@ -8,8 +8,8 @@ use windlass_worker::data::{self, Gathered};
 use windlass_worker::models::by_name;
 
 use crate::args::PredictFlags;
+use crate::config::columns_in;
 use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::ratings::columns_in;
 use crate::evaluation::recommender::Recommender;
 use crate::run_dir::model_file;
 use crate::ui::format::{counted, rating};

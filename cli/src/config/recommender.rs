@@ -5,12 +5,12 @@ use std::path::Path;
 use windlass_common::exit::Exit;
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{Mode, Model, Plan, RatingColumns, RatingScale, RatingSchema};
-use windlass_worker::data::ratings::{RatingData, RatingFiles, RatingReader, Ratings};
+use windlass_worker::data::ratings::{RatingData, RatingFiles, RatingReader, Ratings, adapt_columns};
 use windlass_worker::models::MatrixFactorization;
 
 use super::run_config::{LR_FACTOR_MAX, RunConfig, utf8};
 use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::ratings::{RatingScorer, columns_in};
+use crate::evaluation::ratings::RatingScorer;
 use crate::run_dir::{PLAN_FILE, read_plan};
 use crate::ui::format::counted;
 use crate::ui::remark_once;
@@ -23,6 +23,22 @@ const STEPS_MIN: f64 = 400.0;
 /// This gives MovieLens 100K a weight decay of 0.1, which was better than 0.08 and 0.12.
 const DECAY_PER_NOISE: f64 = 0.4;
 const DECAY_MAX: f64 = 0.2;
+
+/// The columns with which to read a file that may have another layout than the plan's training file.
+pub(crate) fn columns_in(file: &Path, plan: &Plan) -> RatingColumns {
+    let Some(schema) = plan.ratings() else { return RatingColumns::default() };
+    let path = Path::new(&plan.data.path);
+    let original = RatingFiles::find(path, schema).map_or_else(|_| path.to_owned(), |files| files.train);
+    let columns = adapt_columns(&schema.columns, &original, file);
+    if columns != schema.columns {
+        remark_once(&format!(
+            "note: the header of {} takes precedence over the column positions of the run {}",
+            file.display(),
+            plan.name
+        ));
+    }
+    columns
+}
 
 impl RunConfig {
     /// The name of the model of a new run, if that is known to be the recommender. A rank other than 0 may lack the run

@@ -5,35 +5,18 @@ use std::sync::Arc;
 
 use windlass_common::exit::Exit;
 use windlass_common::ids::TableId;
-use windlass_common::plan::{Plan, RatingColumns, RatingScale, RatingSchema};
+use windlass_common::plan::{Plan, RatingScale, RatingSchema};
 use windlass_common::records::Metrics;
-use windlass_worker::data::ratings::{RatingData, RatingFiles, Ratings, adapt_columns};
+use windlass_worker::data::ratings::{RatingData, Ratings};
 use windlass_worker::models::MatrixFactorization as Mf;
 
 use super::dataset;
 use super::evaluator::EvalBackend;
 use super::recommender::{Recommender, Rows};
 use crate::error::{OrExit, Outcome};
-use crate::ui::remark_once;
 
 /// The name of the root mean squared error among the metrics.
 pub(crate) const RMSE: &str = "rmse";
-
-/// The columns with which to read a file that may have another layout than the plan's training file.
-pub(crate) fn columns_in(file: &Path, plan: &Plan) -> RatingColumns {
-    let Some(schema) = plan.ratings() else { return RatingColumns::default() };
-    let path = Path::new(&plan.data.path);
-    let original = RatingFiles::find(path, schema).map_or_else(|_| path.to_owned(), |files| files.train);
-    let columns = adapt_columns(&schema.columns, &original, file);
-    if columns != schema.columns {
-        remark_once(&format!(
-            "note: the header of {} takes precedence over the column positions of the run {}",
-            file.display(),
-            plan.name
-        ));
-    }
-    columns
-}
 
 /// The ratings that a run is evaluated on.
 #[derive(Debug)]
