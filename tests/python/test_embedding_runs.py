@@ -257,18 +257,21 @@ def test_a_table_that_a_restarted_script_does_not_load_starts_from_the_initial_m
 
 def test_a_row_that_has_overflowed_is_not_checkpointed(workspace):
     source = """
-        import time, torch, windlass, windlass.torch
+        import itertools, torch, windlass, windlass.torch
         table = windlass.torch.Embedding(dim=1)
         optimizer = torch.optim.SGD(table.parameters(), lr=1e30)
         windlass.torch.join(table, optimizer)
-        for step in windlass.steps(200):
+        for step in itertools.count():
             optimizer.zero_grad()
             (1e10 * table(torch.tensor(step))).backward()
             optimizer.step()
-            time.sleep(0.01)
     """
-    workspace.train(source, "--workers 1 --mode async --checkpoint-every 13steps")
-    assert "some parameters are not finite" in (workspace.path / "run/events.jsonl").read_text()
+    train = "windlass train --run-dir run --workers 1 --mode async --checkpoint-every 13steps --"
+    launcher, events = (
+        workspace.start(*train.split(), *workspace.write(source)),
+        workspace.path / "run/events.jsonl",
+    )
+    launcher.until(lambda: events.exists() and "some parameters are not finite" in events.read_text())
     assert not workspace.events("checkpoint")
 
 
