@@ -4,7 +4,7 @@
 
 use std::future::pending;
 use std::net::SocketAddr;
-use std::sync::Mutex;
+use std::sync::{Mutex, mpsc};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
@@ -133,17 +133,18 @@ impl Run {
         }
     }
 
-    /// Runs every worker on a thread of its own.
-    fn workers(&self, script: impl Fn(BlockingClient, u32) + Sync) {
+    /// Runs every worker on a thread of its own, and returns their results.
+    fn workers<T: Send>(&self, script: impl Fn(BlockingClient, u32) -> T + Sync) -> Vec<T> {
         thread::scope(|scope| {
-            for rank in 0..self.plan.cluster.workers {
+            let threads = Vec::from_iter((0..self.plan.cluster.workers).map(|rank| {
                 let identity = self.authority.issue(Role::Worker(WorkerId(rank))).unwrap();
                 let (coordinator, patience) = (self.address.to_string(), Patience::default());
                 let (options, script) =
                     (JoinOptions { coordinator, identity, connect_deadline: WITHIN, patience }, &script);
-                scope.spawn(move || script(BlockingClient::join(options, pending()).unwrap(), rank));
-            }
-        });
+                scope.spawn(move || script(BlockingClient::join(options, pending()).unwrap(), rank))
+            }));
+            threads.into_iter().map(|thread| thread.join().unwrap()).collect()
+        })
     }
 
     /// Watches the run until its status fits, and then does something as its observer.
@@ -257,6 +258,8 @@ fn reduce_and_gather_match_plain_loops_and_mismatches_name_both_workers() {
 #[test]
 fn a_lost_worker_rolls_the_run_back_to_a_publication_that_other_shards_can_resume() {
     let mut run = Run::start(plan(2, 2, 2));
+    let (stepped, other_has_stepped) = mpsc::channel();
+    let other_has_stepped = Mutex::new(other_has_stepped);
     run.workers(|mut client, rank| {
         assert_eq!(fetch(&mut client), (1.0, b"initial".to_vec()));
         assert_eq!([(); 2].map(|()| step(&mut client).unwrap()), [0, 2]);
@@ -266,12 +269,17 @@ fn a_lost_worker_rolls_the_run_back_to_a_publication_that_other_shards_can_resum
         assert_eq!(step(&mut client).unwrap(), 0);
         if rank == 1 {
             client.publish(&[&[3.0; PARAMETERS]], None).unwrap();
+            // The rollback must not overtake the other worker's result of that step.
+            other_has_stepped.lock().unwrap().recv_timeout(WITHIN).unwrap();
             return client.close();
         }
+        stepped.send(()).unwrap();
         assert!(matches!(step(&mut client), Err(ClientError::RolledBack)));
         assert_eq!(client.watch().wait(WITHIN), Some(Departure::RolledBack));
     });
-    run.workers(|mut client, _| assert!(fetch(&mut client) == (2.0, bytes(0, 3_000_001))));
+    // Dropping a client can roll the run back again, so both are kept until both have fetched.
+    let fetched = run.workers(|mut client, _| (fetch(&mut client), client));
+    assert!(fetched.iter().all(|(found, _)| *found == (2.0, bytes(0, 3_000_001))));
 
     run.servers.drain(..).for_each(|server| server.lock().unwrap().kill());
     (run.plan, run.address) = (plan(1, 3, 3), reserve_address());
