@@ -158,7 +158,7 @@ def test_the_label_column_is_chosen_from_the_header_only(workspace, windlass, st
         (workspace.path / "data.csv").write_text(f"{header}\n{rows}")
         data = tomllib.loads(windlass("plan --data data.csv").stdout)["data"]
         assert (data["label_column"], data["schema"]["classes"]) == ("class", ["no", "yes"])
-    (workspace.path / "data.csv").write_text("store,amount,outcome\n" + rows.replace("Label", "Class"))
+    (workspace.path / "data.csv").write_text("store,amount,outcome\n" + rows)
     assert "has no column label" in windlass("plan --data data.csv", code=3).stderr
 
 

@@ -3,14 +3,18 @@
 use std::collections::HashMap;
 
 use csv::ByteRecord;
+use windlass_common::plan::Decimal;
 
 use super::DataError;
+use super::numbers::{Numbers, Unread};
 use super::text::{Text, decode};
 
 /// What columns may be separated by.
 const SEPARATORS: [u8; 4] = *b",;\t|";
 /// Most rows above the header, such as a title.
 const ABOVE_MAX: usize = 50;
+/// The number of rows below a possible header that show which columns are numeric.
+const SAMPLE_ROWS: usize = 20;
 
 /// The header of a CSV file.
 #[derive(Debug)]
@@ -25,6 +29,9 @@ pub(super) struct Header {
 impl Header {
     /// The first row that has a column of this name, with whatever separates its columns. If there is none,
     /// the first row with the most columns is returned, so that an error can name those.
+    ///
+    /// Titles are usually narrower than the header. Below a row that is at least as wide, the name is taken for a
+    /// cell of the data, unless its row also has text above a numeric column.
     pub(super) fn find(text: &mut Text<'_>, sought: &str) -> Result<Self, DataError> {
         loop {
             let all = SEPARATORS.map(|separator| Candidate::of(text.start(), separator, sought));
@@ -37,15 +44,11 @@ impl Header {
         }
     }
 
-    /// The number of columns, if the header has one of this name. A match below a row that is at least as wide is a
-    /// cell of the data, and does not count.
+    /// The number of columns, if the header has one of this name.
     pub(super) fn width_with(text: &mut Text<'_>, sought: &str) -> Option<usize> {
         let header = Self::find(text, sought).ok()?;
         Index::of(&header.names).find(sought)?;
-        let last = header.names.iter().rposition(|name| !name.is_empty())?;
-        let mut above =
-            reader(text.start(), header.separator).into_byte_records().take(header.above).flatten();
-        above.all(|row| row.iter().skip(last).all(|cell| cell.trim_ascii().is_empty())).then_some(last + 1)
+        Some(width(&header.names))
     }
 }
 
@@ -62,10 +65,18 @@ impl Candidate {
         let mut rows = reader(start, separator).into_byte_records();
         let none = Header { separator, above: 0, names: Vec::new() };
         let mut best = Self { header: none, has_sought: false, has_rows: false };
+        let mut widest = 0;
         for above in 0..=ABOVE_MAX {
             let Some(Ok(row)) = rows.next() else { break };
             let names: Vec<String> = row.iter().map(name).collect();
             let has_sought = Index::of(&names).find(sought).is_some();
+            if has_sought && width(&names) <= widest {
+                let below = reader(start, separator).into_byte_records().skip(above + 1).flatten();
+                if !names_numeric_column(&row, &Vec::from_iter(below.take(SAMPLE_ROWS))) {
+                    continue;
+                }
+            }
+            widest = widest.max(width(&names));
             let found = Self { header: Header { separator, above, names }, has_sought, has_rows: false };
             if found.rank() > best.rank() {
                 best = found;
@@ -94,6 +105,23 @@ impl Candidate {
     fn rank(&self) -> (bool, usize) {
         (self.has_sought, self.header.names.iter().filter(|name| !name.is_empty()).count())
     }
+}
+
+/// The number of cells up to the last one that is not empty.
+fn width(names: &[String]) -> usize {
+    names.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1)
+}
+
+/// Whether the row has text in a column where the rows below it have numbers and no text.
+fn names_numeric_column(row: &ByteRecord, below: &[ByteRecord]) -> bool {
+    let is_number = |cell: &[u8]| match Numbers::new(Decimal::Point).read(cell, 0) {
+        Err(Unread::Missing) => None,
+        read => Some(read != Err(Unread::NoNumber)),
+    };
+    row.iter().enumerate().filter(|(_, cell)| is_number(cell) == Some(false)).any(|(column, _)| {
+        let cells = below.iter().filter_map(|row| is_number(row.get(column)?));
+        cells.reduce(|all, next| all && next) == Some(true)
+    })
 }
 
 /// A reader of all rows, with any number of cells each.

@@ -183,7 +183,9 @@ fn missing_column(records: &Records<'_>, fields: &[String], role: usize, flag: O
     };
     records.error(
         format!("found no {name} column{sought} among {listed}"),
-        format!("{limitation}name the column {expected:?} in a header line, or train with `--{name}-column`, which takes \
-             a name or a position from 1"),
+        format!(
+            "{limitation}name the column {expected:?} in a header line, or train with `--{name}-column`, \
+             which takes a name or a position from 1"
+        ),
     )
 }

@@ -82,6 +82,8 @@ fn whatever_saved_a_table_it_is_the_same() {
         ("all in quotes", lines(|line| format!("\"{}\"", line.replace(',', "\",\"")))),
         ("a title", format!("Flowers of 1936\n\n{plain}")),
         ("a title with commas", format!("Flowers of 1936,,,\n,,,\n{plain}")),
+        ("units above the header", format!("cm,cm,USD,species\n{plain}")),
+        ("a wide title", format!("a;b;c;d;e\n{}", table(";", |cell| spelled(cell, "", ",")))),
         ("a title and semicolons", format!("Flowers, 1936\n\n{}", table(";", as_is))),
         ("a line for the separator", format!("sep=;\n{}", table(";", as_is))),
         ("another letter case", plain.replace("label", "Label")),
@@ -100,6 +102,18 @@ fn whatever_saved_a_table_it_is_the_same() {
     // Its characters up to 255 have the same numbers in Unicode.
     let windows_1252: Vec<u8> = plain.chars().map(|c| u8::try_from(u32::from(c)).unwrap()).collect();
     same("Windows-1252", &windows_1252);
+}
+
+#[test]
+fn a_row_of_data_is_not_taken_for_the_header() {
+    for row in ["7,3,label", "7,,Label", "NA,3,label", "\"7,5\",3,label"] {
+        for at in [0, 4, 8] {
+            let mut rows = vec!["1,2,tag"; 8];
+            rows.insert(at, row);
+            let error = loaded(format!(",height,kind\n{}\n", rows.join("\n"))).unwrap_err().to_string();
+            assert!(error.contains("has no column label"), "{row} at {at}: {error}");
+        }
+    }
 }
 
 #[test]
