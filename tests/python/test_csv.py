@@ -162,6 +162,36 @@ def test_the_label_column_is_chosen_from_the_header_only(workspace, windlass, st
     assert "has no column label" in windlass("plan --data data.csv", code=3).stderr
 
 
+@pytest.mark.parametrize("cell, flags", [("red", ""), ("7", "--missing mean")])
+def test_a_row_without_values_gets_a_prediction(workspace, windlass, cell, flags):
+    (workspace.path / "data.csv").write_text("a,b,label\n" + f"{cell},S,yes\n,,no\n" * 20)
+    (workspace.path / "new.csv").write_text(f"a,b\n{cell},S\n,\n\n{cell},S\n,\n")
+    windlass(f"train --data data.csv --workers 1 --run-dir run {flags}")
+    lines = windlass("predict run --data new.csv").stdout.splitlines()[1:]
+    assert [line.split(",")[0] for line in lines] == ["yes", "no", "yes", "no"]
+
+
+def test_an_empty_row_that_cannot_be_predicted_gets_a_warning(workspace, windlass):
+    (workspace.path / "data.csv").write_text("a,b,label\n" + "1,2,yes\n2,1,no\n" * 20)
+    (workspace.path / "new.csv").write_text("a,b\n1,2\n,\n2,1\n")
+    windlass("train --data data.csv --workers 1 --run-dir run")
+    result = windlass("predict run --data new.csv")
+    assert len(result.stdout.splitlines()) == 3 and "line 3: empty rows get no prediction" in result.stderr
+
+
+def test_classes_that_look_accidental_get_a_warning(workspace, windlass):
+    table = "color,size,target\n" + "red,S,True\nblue,L,False\n" * 20
+    for text, warning in (
+        (table * 2, 'line 42: the class "target" occurs only once'),
+        ("North school,class,5B\n" + table, 'line 2: the class "size" occurs only once'),
+        (table + "red,S,TRUE\n" * 2, 'line 42: "TRUE" and "True" are different classes'),
+    ):
+        (workspace.path / "data.csv").write_text(text)
+        assert warning in windlass("plan --data data.csv").stderr
+    (workspace.path / "data.csv").write_text(table)
+    assert "warning" not in windlass("plan --data data.csv").stderr
+
+
 def test_join_accepts_the_settings_that_it_chose(workspace, save, windlass):
     save(customers().rename(columns={"label": "target"}))
     join = "windlass join run --host 127.0.0.1 --workers 2 --data data.csv".split()

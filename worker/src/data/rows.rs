@@ -9,7 +9,8 @@ use super::columns::Column;
 use super::header::{Header, is_blank, reader};
 use super::text::{Text, read_error};
 
-/// Calls `visit` with each row that is not blank, and with its line number.
+/// Calls `visit` with each row that is not blank, and with its line number. If no labels are read, a row with an
+/// empty cell for each column is visited too, because it may be an example whose features are all missing.
 ///
 /// # Errors
 /// If `visit` fails, or a row has an unclosed quote or a different number of cells than the header.
@@ -24,11 +25,12 @@ pub(super) fn for_each_row<E: From<DataError>>(
     let named = names.iter().filter(|name| !name.is_empty()).count();
     let expected = names.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1);
     let unnamed = Vec::from_iter((0..places.len()).filter(|&place| places[place] == Column::Unread));
+    let has_labels = places.contains(&Column::Label);
     let mut reader = reader(text.into_reader(), *separator);
     let (mut row, mut rows) = (ByteRecord::new(), 0);
     while reader.read_byte_record(&mut row).map_err(|error| csv_error(file, error))? {
         rows += 1;
-        if rows <= above + 1 || is_blank(&row) {
+        if rows <= above + 1 || (is_blank(&row) && (has_labels || row.len() < expected)) {
             continue;
         }
         let line = first_line(&row, reader.position().line());

@@ -1,12 +1,13 @@
 //! Reads examples from CSV files with a header row.
 
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use windlass_common::plan::{Decimal, Schema};
 
 use super::columns::{Column, Role, Wanted, places, some};
 use super::encoding::Encoder;
-use super::header::{Header, Index};
+use super::header::{Header, Index, is_blank};
 use super::numbers::{Numbers, Unread};
 use super::rows::for_each_row;
 use super::source::Source;
@@ -165,7 +166,14 @@ impl Table {
 
         let mut encoders = Encoder::for_columns(&features, columns.schema);
         let mut numbers = Numbers::new(decimal);
+        let accepts_blank = columns.schema.missing.is_some()
+            || features.iter().all(|column| columns.schema.categories.contains_key(column));
+        let mut first_blank = None;
         for_each_row::<Stop>(file, text, &header, &places, |row, line| {
+            if !accepts_blank && is_blank(row) {
+                first_blank.get_or_insert(line);
+                return Ok(());
+            }
             let examples = table.labels.of_row.len() as u64 + 1;
             if examples > EXAMPLES_MAX {
                 return Err(too_many("examples", examples, EXAMPLES_MAX).into());
@@ -209,6 +217,12 @@ impl Table {
             [Some(&mut table.labels), table.groups.as_mut().map(|(_, words)| words)].into_iter().flatten()
         {
             words.merge(columns.merge.then_some(decimal));
+        }
+        let skipped = first_blank.map(|line| (line, "empty rows get no prediction".to_owned()));
+        let defines_classes = role.has_owners && columns.schema.classes.is_empty();
+        let accidental = defines_classes.then(|| accidental_class(&table.labels)).flatten();
+        for (line, warning) in skipped.into_iter().chain(accidental) {
+            table.warnings.push(format!("{} line {line}: {warning}", file.display()));
         }
         Ok(table)
     }
@@ -293,6 +307,22 @@ impl Table {
             names: words.sorted().into_iter().map(str::to_owned).collect(),
         }))
     }
+}
+
+/// The line of the first class that may come from a typo or a stray header, with a description.
+fn accidental_class(labels: &Words) -> Option<(u64, String)> {
+    let (mut counts, mut spellings) = (vec![0; labels.distinct.len()], HashMap::new());
+    labels.of_row.iter().for_each(|&label| counts[label as usize] += 1);
+    labels.distinct.iter().zip(counts).find_map(|(Word { text, first_line }, count)| {
+        let problem = match spellings.insert(text.to_lowercase(), text) {
+            Some(other) => format!("{:?} and {:?} are different classes", quote(text), quote(other)),
+            None if count == 1 => {
+                format!("the class {:?} occurs only once, so it may be a typo or a header", quote(text))
+            }
+            None => return None,
+        };
+        Some((*first_line, problem))
+    })
 }
 
 fn not_read(file: &Path, unread: Unread, line: u64, column: &str, cell: &[u8]) -> Stop {
