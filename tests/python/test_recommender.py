@@ -137,6 +137,39 @@ def test_column_positions_carry_over_to_files_of_the_same_layout(workspace, head
         result = json.loads(windlass(workspace, f"eval run --json --data {name}.csv"))
         assert result["test_rmse"] == pytest.approx(model.rmse(TRAINING[:2000]), rel=1e-5)
         assert "\n{},{},".format(*TRAINING[0]) in windlass(workspace, f"predict run --data {name}.csv")[:30]
+    write(workspace.path / "reordered.csv", TRAINING)
+    recommend = f"recommend run --user {TRAINING[0][0]} --top 1000"
+    expected = windlass(workspace, recommend)
+    (workspace.path / "train.csv").rename(workspace.path / "moved.csv")
+    for name in "moved", "reordered":
+        assert windlass(workspace, f"{recommend} --data {name}.csv") == expected
+
+
+def test_the_header_of_a_test_file_takes_precedence_over_column_positions(workspace):
+    write(workspace.path / "train.csv", TRAINING, "", "{i},{u},{r}\n")
+    write(workspace.path / "test.csv", TEST)
+    model = train(workspace, "run", f"{FILES} --user-column 2 --item-column 1 --epochs 1")
+    result = json.loads(windlass(workspace, "eval run --json"))
+    assert result["test_rmse"] == pytest.approx(model.rmse(TEST), rel=1e-5)
+    user = TEST[0][0]
+    listed = json.loads(windlass(workspace, f"recommend run --user {user} --top 1000 --json"))
+    unrated = {i for _, i, _ in TRAINING} - {i for u, i, _ in TRAINING + TEST if u == user}
+    assert {row["item"] for row in listed} == set(map(str, unrated))
+
+
+@pytest.mark.parametrize("header", ["", "hotel,guest,nights,mark\n"])
+def test_no_position_is_kept_for_a_file_of_another_layout(workspace, header):
+    write(workspace.path / "train.csv", TRAINING, header, "{i},{u},3,{r}\n")
+    write(workspace.path / "other.csv", TEST, "user,item,liking,nights\n", "{u},{i},{r},3\n")
+    train(workspace, "run", "--data train.csv --user-column 2 --item-column 1 --rating-column 4 --epochs 1")
+    assert "found no rating column" in windlass(workspace, "eval run --data other.csv", code=3)
+
+
+@pytest.mark.parametrize("command", ["eval", "predict"])
+def test_columns_that_are_read_by_position_are_named(workspace, model, command):
+    write(workspace.path / "plain.csv", TEST, "")
+    result = workspace.run("windlass", command, "run", "--data", "plain.csv")
+    assert "(columns: user 1, item 2" in result.stderr
 
 
 def test_init_from_does_not_turn_recognized_names_into_flags(workspace):

@@ -4,12 +4,12 @@ use std::path::Path;
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::{Plan, RatingSchema};
-use windlass_worker::data::ratings::{RatingData, RatingFiles, Ratings, TestRatings};
+use windlass_worker::data::ratings::{RatingData, RatingFiles, RatingReader, Ratings, TestRatings};
 use windlass_worker::data::{self, DataError};
 use windlass_worker::models::Score;
 
 use crate::args::EvalFlags;
-use crate::config::columns_in;
+use crate::config::{columns_in, note_columns};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::dataset;
 use crate::evaluation::recommender::Recommender;
@@ -94,9 +94,7 @@ fn evaluate_recommender(
     }
     let path = dataset::locate(plan, flags.data.as_deref())?;
     let (test, same_data) = match flags.data {
-        None => {
-            RatingData::load(plan, schema, path).and_then(|data| Ok((data.test.load(&schema.columns)?, true)))
-        }
+        None => RatingData::load(plan, schema, path).and_then(|data| Ok((data.test.load()?, true))),
         Some(_) => given_ratings(plan, schema, path),
     }
     .or_exit(Exit::Input)?;
@@ -136,7 +134,12 @@ fn given_ratings(plan: &Plan, schema: &RatingSchema, path: &Path) -> Result<(Rat
         return Ok((test, true));
     }
     let file = if path.is_dir() { RatingFiles::part(path, "test")? } else { path.to_owned() };
-    let ratings = Ratings::read(&file, &columns_in(&file, plan))?;
+    let columns = columns_in(&file, plan);
+    // A pipe can be read only once.
+    if file.is_file() {
+        note_columns(&file, &RatingReader::open(&file, &columns)?);
+    }
+    let ratings = Ratings::read(&file, &columns)?;
     let is_trained = own.is_some() || ratings.fingerprint() == plan.data.fingerprint;
     crate::ui::remark(if is_trained { TRAINING_DATA } else { OTHER_DATA });
     Ok((ratings, false))

@@ -8,7 +8,7 @@ use windlass_worker::data::{self, Gathered};
 use windlass_worker::models::by_name;
 
 use crate::args::PredictFlags;
-use crate::config::columns_in;
+use crate::config::{columns_in, note_columns};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::recommender::Recommender;
 use crate::run_dir::model_file;
@@ -58,7 +58,8 @@ pub(crate) fn run(flags: &PredictFlags) -> Outcome<()> {
 
 fn predict_ratings(flags: &PredictFlags, columns: &RatingColumns, model: &Recommender) -> Outcome<()> {
     let mut reader = RatingReader::open_pairs(&flags.data, columns).or_exit(Exit::Input)?;
-    // Nothing is printed before the whole file is known to be valid.
+    note_columns(&flags.data, &reader);
+    // No prediction is printed before the whole file is known to be valid.
     let (mut text, mut unknown) = (csv_row(&["user", "item", "rating"]), 0_u64);
     while let Some(row) = reader.next_row().or_exit(Exit::Input)? {
         let (user, item) = (key_of(&row.user), key_of(&row.item));

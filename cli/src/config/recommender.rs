@@ -5,7 +5,9 @@ use std::path::Path;
 use windlass_common::exit::Exit;
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{Mode, Model, Plan, RatingColumns, RatingScale, RatingSchema};
-use windlass_worker::data::ratings::{RatingData, RatingFiles, RatingReader, Ratings, adapt_columns};
+use windlass_worker::data::ratings::{
+    RatingData, RatingFiles, RatingReader, Ratings, TestRatings, adapt_columns,
+};
 use windlass_worker::models::MatrixFactorization;
 
 use super::run_config::{LR_FACTOR_MAX, RunConfig, utf8};
@@ -38,6 +40,11 @@ pub(crate) fn columns_in(file: &Path, plan: &Plan) -> RatingColumns {
         ));
     }
     columns
+}
+
+/// Tells the user which columns of a file are read.
+pub(crate) fn note_columns(file: &Path, reader: &RatingReader<'_>) {
+    remark_once(&format!("note: reading {} (columns: {})", file.display(), reader.describe_columns()));
 }
 
 impl RunConfig {
@@ -99,11 +106,11 @@ impl RunConfig {
             };
         }
         let data = RatingData::load(plan, &schema, &path).or_exit(Exit::Input)?;
-        if plan.data.validation > 0
-            && let Some(test_path) = &schema.test_path
+        // With validation, a mistake in the test file would otherwise show only after training.
+        if let TestRatings::File(file, columns) = &data.test
+            && (plan.data.validation > 0 || *columns != schema.columns)
         {
-            // Otherwise a mistake in it would show only after training.
-            RatingReader::open(Path::new(test_path), &schema.columns).or_exit(Exit::Input)?;
+            note_columns(file, &RatingReader::open(file, columns).or_exit(Exit::Input)?);
         }
         schema.scale = self.rating_scale(&plan.model, &data.train, &path)?;
         let count = data.train.values.len() as u64;

@@ -35,8 +35,7 @@ impl RatingScorer {
     /// # Errors
     /// If the test file or the plan's model is invalid.
     pub(crate) fn new(plan: &Plan, schema: &RatingSchema, data: RatingData) -> Outcome<Self> {
-        let ratings =
-            data.validation.map_or_else(|| data.test.load(&schema.columns), Ok).or_exit(Exit::Input)?;
+        let ratings = data.validation.map_or_else(|| data.test.load(), Ok).or_exit(Exit::Input)?;
         let mut keys = ratings.distinct_keys();
         for (keys, trained) in keys.iter_mut().zip(data.train.distinct_keys()) {
             keys.retain(|key| trained.binary_search(key).is_ok());

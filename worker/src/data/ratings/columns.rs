@@ -27,7 +27,8 @@ const LISTED_CHARS_MAX: usize = 200;
 
 /// Adapts the `columns` that were specified for the file `original` to another `file`.
 ///
-/// If `file` has a header, a position gives way to the name that it has in `original`, or else to a usual name.
+/// If `file` has a header, a position gives way to the name that it has in `original`, or else to a usual name. If
+/// there is neither, the position is kept only as long as nothing shows that the layouts differ.
 /// `original` need not exist. An unreadable `file` changes nothing, because reading its ratings reports that.
 pub fn adapt_columns(columns: &RatingColumns, original: &Path, file: &Path) -> RatingColumns {
     let fields = first_record(file).map(|records| fields_of(&records)).unwrap_or_default();
@@ -49,6 +50,10 @@ pub fn adapt_columns(columns: &RatingColumns, original: &Path, file: &Path) -> R
     if fields == names || named.iter().flatten().count() < 2 {
         return columns.clone();
     }
+    let has_moved = |role: usize| {
+        flags[role].and_then(parse_position).zip(named[role]).is_some_and(|(before, now)| before != now)
+    };
+    let layouts_differ = !names.is_empty() || (0..ROLES.len()).any(has_moved);
     let [user, item, rating] =
         [0, 1, 2].map(|role| match (flags[role].and_then(parse_position), named[role]) {
             (Some(_), Some(found)) if usual(role) == Some(found) => None,
@@ -57,6 +62,7 @@ pub fn adapt_columns(columns: &RatingColumns, original: &Path, file: &Path) -> R
                 Some((found + 1).to_string())
             }
             (Some(_), Some(found)) => Some(fields[found].clone()),
+            (Some(_), None) if layouts_differ => None,
             _ => flags[role].map(str::to_owned),
         });
     RatingColumns { user, item, rating }
@@ -100,7 +106,7 @@ impl ColumnPositions {
         if user == item || rating == Some(user) || rating == Some(item) {
             return Err(records.error(
                 "the users, the items and the ratings must be in different columns",
-                "pass all of `--user-column`, `--item-column` and `--rating-column`",
+                "train with all of `--user-column`, `--item-column` and `--rating-column`",
             ));
         }
         if has_header

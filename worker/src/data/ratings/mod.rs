@@ -168,8 +168,8 @@ pub struct RatingData {
 pub enum TestRatings {
     /// A part of the training file.
     HeldOut(Ratings),
-    /// A separate file.
-    File(PathBuf),
+    /// A separate file, with its columns.
+    File(PathBuf, RatingColumns),
 }
 
 impl TestRatings {
@@ -177,10 +177,10 @@ impl TestRatings {
     ///
     /// # Errors
     /// As [`Ratings::read`].
-    pub fn load(self, columns: &RatingColumns) -> Result<Ratings, DataError> {
+    pub fn load(self) -> Result<Ratings, DataError> {
         match self {
             Self::HeldOut(ratings) => Ok(ratings),
-            Self::File(file) => Ratings::read(&file, columns),
+            Self::File(file, columns) => Ratings::read(&file, &columns),
         }
     }
 }
@@ -194,7 +194,10 @@ impl RatingData {
         let files = RatingFiles::find(path, schema)?;
         let mut train = Ratings::read(&files.train, &schema.columns)?;
         let test = match (files.test, train.values.len()) {
-            (Some(file), _) => TestRatings::File(file),
+            (Some(file), _) => {
+                let columns = adapt_columns(&schema.columns, &files.train, &file);
+                TestRatings::File(file, columns)
+            }
             (None, 1) => return Err(DataError::TooFewToHoldOut { file: files.train }),
             (None, count) => TestRatings::HeldOut(train.hold_out(count.div_ceil(TEST_ONE_IN))),
         };
