@@ -182,7 +182,7 @@ def test_an_empty_row_that_cannot_be_predicted_gets_a_warning(workspace, windlas
 def test_classes_that_look_accidental_get_a_warning(workspace, windlass):
     table = "color,size,target\n" + "red,S,True\nblue,L,False\n" * 20
     for text, warning in (
-        (table * 2, 'line 42: the class "target" occurs only once'),
+        (table * 3, "line 42: this row equals the header"),
         ("North school,class,5B\n" + table, 'line 2: the class "size" occurs only once'),
         (table + "red,S,TRUE\n" * 2, 'line 42: "TRUE" and "True" are different classes'),
     ):

@@ -94,8 +94,8 @@ pub enum DataError {
     )]
     Cell { file: PathBuf, line: u64, column: String, found: String },
     #[error(
-        "{} line {line}, column {column}: the value is missing; hint: fill it in, use the column's mean \
-         with --missing mean, or drop the column with --drop-column {column:?}", file.display()
+        "{} line {line}, column {column}: the value is missing; hint: fill it in, or train with \
+         --missing mean or --drop-column {column:?}", file.display()
     )]
     NoValue { file: PathBuf, line: u64, column: String },
     #[error(

@@ -44,6 +44,11 @@ impl Header {
         }
     }
 
+    /// Whether a row repeats the names, as it does where files have been concatenated.
+    pub(super) fn equals(&self, row: &ByteRecord) -> bool {
+        row.iter().zip(&self.names).all(|(cell, name)| decode(cell) == *name)
+    }
+
     /// The number of columns, if the header has one of this name.
     pub(super) fn width_with(text: &mut Text<'_>, sought: &str) -> Option<usize> {
         let header = Self::find(text, sought).ok()?;

@@ -168,11 +168,15 @@ impl Table {
         let mut numbers = Numbers::new(decimal);
         let accepts_blank = columns.schema.missing.is_some()
             || features.iter().all(|column| columns.schema.categories.contains_key(column));
-        let mut first_blank = None;
+        let (mut first_blank, mut first_header) = (None, None);
         for_each_row::<Stop>(file, text, &header, &places, |row, line| {
             if !accepts_blank && is_blank(row) {
                 first_blank.get_or_insert(line);
                 return Ok(());
+            }
+            // Without categories, a repeated header fails as an invalid number.
+            if !columns.schema.categories.is_empty() && header.equals(row) {
+                first_header.get_or_insert(line);
             }
             let examples = table.labels.of_row.len() as u64 + 1;
             if examples > EXAMPLES_MAX {
@@ -219,9 +223,11 @@ impl Table {
             words.merge(columns.merge.then_some(decimal));
         }
         let skipped = first_blank.map(|line| (line, "empty rows get no prediction".to_owned()));
+        let repeated =
+            first_header.map(|line| (line, "this row equals the header, but is read as data".to_owned()));
         let defines_classes = role.has_owners && columns.schema.classes.is_empty();
         let accidental = defines_classes.then(|| accidental_class(&table.labels)).flatten();
-        for (line, warning) in skipped.into_iter().chain(accidental) {
+        for (line, warning) in skipped.into_iter().chain(repeated.or(accidental)) {
             table.warnings.push(format!("{} line {line}: {warning}", file.display()));
         }
         Ok(table)
