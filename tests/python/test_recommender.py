@@ -145,6 +145,20 @@ def test_column_positions_carry_over_to_files_of_the_same_layout(workspace, head
         assert windlass(workspace, f"{recommend} --data {name}.csv") == expected
 
 
+def test_a_run_remembers_the_names_at_its_column_positions(workspace):
+    write(workspace.path / "train.csv", TRAINING, "what,who,day,liked\n", "{i},{u},9,{r}\n")
+    flags = "--user-column 2 --item-column 1 --rating-column 4"
+    model = train(workspace, "run", f"--data train.csv {flags} --epochs 1")
+    commands = f"recommend run --user {TRAINING[0][0]} --top 1000", "eval run --json"
+    expected = [windlass(workspace, command) for command in commands]
+    for name, ratings in ("train.csv", TRAINING), ("test.csv", TEST):
+        write(workspace.path / name, ratings, "who,what,liked,day\n", "{u},{i},{r},9\n")
+    assert [windlass(workspace, command) for command in commands] == expected
+    (workspace.path / "train.csv").unlink()
+    result = json.loads(windlass(workspace, "eval run --json --data test.csv"))
+    assert result["test_rmse"] == pytest.approx(model.rmse(TEST), rel=1e-5)
+
+
 def test_the_header_of_a_test_file_takes_precedence_over_column_positions(workspace):
     write(workspace.path / "train.csv", TRAINING, "", "{i},{u},{r}\n")
     write(workspace.path / "test.csv", TEST)

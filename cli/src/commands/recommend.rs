@@ -5,13 +5,13 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use windlass_common::exit::Exit;
-use windlass_common::plan::RatingColumns;
+use windlass_common::plan::{Plan, RatingColumns};
 use windlass_report::csv_row;
 use windlass_worker::data::DataError;
-use windlass_worker::data::ratings::{RatingData, RatingFiles, RatingReader, adapt_columns, key_of};
+use windlass_worker::data::ratings::{RatingFiles, RatingReader, key_of};
 
 use crate::args::RecommendFlags;
-use crate::config::columns_in;
+use crate::config::{columns_in, note_columns};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::dataset;
 use crate::evaluation::recommender::Recommender;
@@ -36,23 +36,12 @@ pub(super) fn run(flags: &RecommendFlags) -> Outcome<()> {
         return Err(Failure::new(Exit::Input, format!("the model has not been trained on any rating by the user {:?}", flags.user))
             .with_hint("spell the id as in the ratings file; a user whose ratings were all held out for testing is also unknown"));
     }
-    let path = dataset::locate(&plan, flags.data.as_deref())?;
-    let files = RatingFiles::find(path, schema).or_exit(Exit::Input)?;
-    // Loading fails unless the fingerprint matches, which identifies the training file after it has moved.
-    let keeps_columns = flags.data.is_none()
-        || schema.columns == RatingColumns::default()
-        || (files.train.is_file() && RatingData::load(&plan, schema, path).is_ok());
-    let columns = if keeps_columns { schema.columns.clone() } else { columns_in(&files.train, &plan) };
+    let files =
+        RatingFiles::find(dataset::locate(&plan, flags.data.as_deref())?, schema).or_exit(Exit::Input)?;
     let mut catalog = Catalog::default();
-    catalog.read(&files.train, &columns, user).or_exit(Exit::Input)?;
+    catalog.read(&files.train, &plan, user).or_exit(Exit::Input)?;
     match files.test {
-        Some(test) if test.exists() => {
-            let columns = match keeps_columns {
-                true => adapt_columns(&columns, &files.train, &test),
-                false => columns_in(&test, &plan),
-            };
-            catalog.read(&test, &columns, user).or_exit(Exit::Input)?;
-        }
+        Some(test) if test.exists() => catalog.read(&test, &plan, user).or_exit(Exit::Input)?,
         Some(test) => remark(&format!(
             "warning: {} is missing, so items that the user rated there may be listed",
             test.display()
@@ -82,8 +71,12 @@ struct Catalog {
 }
 
 impl Catalog {
-    fn read(&mut self, file: &Path, columns: &RatingColumns, user: u64) -> Result<(), DataError> {
-        let mut reader = RatingReader::open_pairs(file, columns)?;
+    fn read(&mut self, file: &Path, plan: &Plan, user: u64) -> Result<(), DataError> {
+        let columns = columns_in(file, plan);
+        let mut reader = RatingReader::open_pairs(file, &columns)?;
+        if columns != RatingColumns::default() || !reader.has_header() {
+            note_columns(file, &reader);
+        }
         while let Some(row) = reader.next_row()? {
             let item = key_of(&row.item);
             self.rated.extend((key_of(&row.user) == user).then_some(item));

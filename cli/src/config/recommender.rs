@@ -6,7 +6,7 @@ use windlass_common::exit::Exit;
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{Mode, Model, Plan, RatingColumns, RatingScale, RatingSchema};
 use windlass_worker::data::ratings::{
-    RatingData, RatingFiles, RatingReader, Ratings, TestRatings, adapt_columns,
+    RatingData, RatingFiles, RatingReader, Ratings, TestRatings, adapt_columns, header_for_positions,
 };
 use windlass_worker::models::MatrixFactorization;
 
@@ -29,9 +29,7 @@ const DECAY_MAX: f64 = 0.2;
 /// The columns with which to read a file that may have another layout than the plan's training file.
 pub(crate) fn columns_in(file: &Path, plan: &Plan) -> RatingColumns {
     let Some(schema) = plan.ratings() else { return RatingColumns::default() };
-    let path = Path::new(&plan.data.path);
-    let original = RatingFiles::find(path, schema).map_or_else(|_| path.to_owned(), |files| files.train);
-    let columns = adapt_columns(&schema.columns, &original, file);
+    let columns = adapt_columns(schema, file);
     if columns != schema.columns {
         remark_once(&format!(
             "note: the header of {} takes precedence over the column positions of the run {}",
@@ -81,7 +79,7 @@ impl RunConfig {
         let columns =
             RatingColumns { user: flags.user_column, item: flags.item_column, rating: flags.rating_column };
         plan.data.schema.ratings =
-            Some(RatingSchema { test_path: self.test_path()?, columns, scale: RatingScale::default() });
+            Some(RatingSchema { test_path: self.test_path()?, columns, ..RatingSchema::default() });
         plan.optimizer = self.recommender_optimizer(0.0)?;
         plan.model = MatrixFactorization::new(name, plan.optimizer).or_exit(Exit::Usage)?.spec();
         plan.schedule.rate = self.lr()?.unwrap_or(default_lr(plan));
@@ -105,10 +103,15 @@ impl RunConfig {
                 rating: typed.rating.or(inherited.rating),
             };
         }
+        // This also rejects positions that do not fit the file.
+        let described =
+            RatingReader::open(&files.train, &schema.columns).or_exit(Exit::Input)?.describe_columns();
+        schema.header = header_for_positions(&files.train, &schema.columns);
         let data = RatingData::load(plan, &schema, &path).or_exit(Exit::Input)?;
-        // With validation, a mistake in the test file would otherwise show only after training.
+        // With validation, a mistake in the test file would otherwise show only after training. Without it, the
+        // file is read below, and a pipe can be read only once.
         if let TestRatings::File(file, columns) = &data.test
-            && (plan.data.validation > 0 || *columns != schema.columns)
+            && (plan.data.validation > 0 || file.is_file())
         {
             note_columns(file, &RatingReader::open(file, columns).or_exit(Exit::Input)?);
         }
@@ -124,11 +127,10 @@ impl RunConfig {
         plan.data.schema.ratings = Some(schema.clone());
         check_partitions(plan)?;
         remark_once(&format!(
-            "note: the training set has {} by {} for {} (columns: {})",
+            "note: the training set has {} by {} for {} (columns: {described})",
             counted(count, "rating"),
             counted(users, "user"),
             counted(items, "item"),
-            RatingReader::open(&files.train, &schema.columns).or_exit(Exit::Input)?.describe_columns()
         ));
         if files.test.is_none() {
             self.warn_if_split_differs(plan, "pass `--test-data` with ratings that neither run trains on");

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use windlass_common::plan::RatingColumns;
+use windlass_common::plan::{RatingColumns, RatingSchema};
 
 use super::records::Records;
 use crate::data::DataError;
@@ -25,17 +25,22 @@ const RATING: usize = 2;
 /// An error lists at most this many characters of the header.
 const LISTED_CHARS_MAX: usize = 200;
 
-/// Adapts the `columns` that were specified for the file `original` to another `file`.
+/// The value of [`RatingSchema::header`] for this training file. Errors are left to reading its ratings.
+pub fn header_for_positions(file: &Path, columns: &RatingColumns) -> Vec<String> {
+    let mut flags = [&columns.user, &columns.item, &columns.rating].into_iter().flatten();
+    let records = first_record(file).filter(|_| flags.any(|flag| parse_position(flag).is_some()));
+    let found = records.and_then(|records| ColumnPositions::find(&records, columns, true).ok());
+    found.filter(|found| found.has_header).map(|found| found.fields).unwrap_or_default()
+}
+
+/// Adapts the columns that were specified for the training file to a `file` that may have another layout.
 ///
-/// If `file` has a header, a position gives way to the name that it has in `original`, or else to a usual name. If
+/// If `file` has a header, a position gives way to the name that it had in training, or else to a usual name. If
 /// there is neither, the position is kept only as long as nothing shows that the layouts differ.
-/// `original` need not exist. An unreadable `file` changes nothing, because reading its ratings reports that.
-pub fn adapt_columns(columns: &RatingColumns, original: &Path, file: &Path) -> RatingColumns {
+/// An unreadable `file` changes nothing, because reading its ratings reports that.
+pub fn adapt_columns(schema: &RatingSchema, file: &Path) -> RatingColumns {
     let fields = first_record(file).map(|records| fields_of(&records)).unwrap_or_default();
-    let original =
-        first_record(original).and_then(|records| ColumnPositions::find(&records, columns, true).ok());
-    let names =
-        original.filter(|original| original.has_header).map(|original| original.fields).unwrap_or_default();
+    let RatingSchema { columns, header: names, .. } = schema;
     let flags = [&columns.user, &columns.item, &columns.rating].map(Option::as_deref);
     let usual = |role| {
         let used = [find_name(&fields, 0, None)];
@@ -47,7 +52,7 @@ pub fn adapt_columns(columns: &RatingColumns, original: &Path, file: &Path) -> R
         };
         names.get(position).and_then(|name| find_name(&fields, role, Some(name))).or_else(|| usual(role))
     });
-    if fields == names || named.iter().flatten().count() < 2 {
+    if fields == *names || named.iter().flatten().count() < 2 {
         return columns.clone();
     }
     let has_moved = |role: usize| {

@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::split::hold_out;
 use super::{DataError, table};
-pub use columns::adapt_columns;
+pub use columns::{adapt_columns, header_for_positions};
 pub use reader::{RatingReader, RatingRow};
 
 /// Without a test file, one rating in this many is held out, as for classifiers.
@@ -192,10 +192,10 @@ impl RatingData {
     /// If a file is malformed, has too few ratings, or does not match the plan's fingerprint.
     pub fn load(plan: &Plan, schema: &RatingSchema, path: &Path) -> Result<Self, DataError> {
         let files = RatingFiles::find(path, schema)?;
-        let mut train = Ratings::read(&files.train, &schema.columns)?;
+        let mut train = Ratings::read(&files.train, &adapt_columns(schema, &files.train))?;
         let test = match (files.test, train.values.len()) {
             (Some(file), _) => {
-                let columns = adapt_columns(&schema.columns, &files.train, &file);
+                let columns = adapt_columns(schema, &file);
                 TestRatings::File(file, columns)
             }
             (None, 1) => return Err(DataError::TooFewToHoldOut { file: files.train }),
