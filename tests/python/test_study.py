@@ -117,6 +117,28 @@ def test_a_study_ends_when_its_sites_run_out_of_epochs_and_can_be_extended(study
     study.assert_matches(cohorts + [[0, 1, 2]] * 8, range(3))
 
 
+@pytest.mark.parametrize("remedy", ["arrival", "revocation", "more epochs"])
+def test_a_site_without_epochs_is_not_counted_as_ready(study, remedy):
+    server = study.start([0, 1, 2], "--rounds 3 --join-timeout 1")
+    sites = [study.site(0), study.site(1, "--epochs 1")]
+    waiting = "waiting for sites: 1 of 2 are ready (not ready: s2; out of epochs: s1)"
+    server.until(lambda: waiting in server.output)
+    if remedy == "arrival":
+        sites.append(study.site(2))
+        later_cohorts = [[0, 2]] * 2
+    elif remedy == "revocation":
+        study.workspace.run("windlass", "revoke", "study", "s2")
+        later_cohorts = []
+    else:
+        sites[1].send_signal(signal.SIGINT)
+        sites[1].wait()
+        server = study.restart()
+        sites[1] = study.site(1)
+        later_cohorts = [[0, 1]] * 2
+    finish(*sites, server)
+    study.assert_matches([[0, 1], *later_cohorts], range(len(sites)))
+
+
 @pytest.mark.parametrize(("scale", "shards"), [("1e9", 1), ("1e9", 3), ("nan", 3)])
 def test_a_bad_update_counts_as_a_dropout(study, scale, shards):
     described = study.describe(*SCRIPT, 0, "--ballast", 1000)

@@ -93,8 +93,8 @@ pub async fn pool_sites<T>(
             outliers(&plan.data.schema.input_columns(), &usable).iter().for_each(|warning| notify(warning));
             break Vec::from_iter(usable.into_iter().map(|(_, moments)| moments.clone()));
         }
-        let absent = members.iter().copied().filter(|site| moments_of(site).is_none());
-        let waiting = waiting_for_sites(usable.len(), size.awaited.max(quorum), absent);
+        let absent = Vec::from_iter(members.iter().copied().filter(|site| moments_of(site).is_none()));
+        let waiting = waiting_for_sites(usable.len(), size.awaited.max(quorum), &absent, &[]);
         tokio::select! {
             () = sleep(NOTICE), if waiting != shown => {
                 notify(&waiting);

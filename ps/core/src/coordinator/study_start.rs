@@ -6,6 +6,7 @@ use windlass_common::ids::{Incarnation, WorkerId};
 use windlass_common::plan::{Mode, Plan};
 use windlass_common::wire::{Presence, Site, SiteKind};
 
+use super::members::Worker;
 use super::{Coordinator, Effect};
 use crate::Time;
 
@@ -33,10 +34,15 @@ impl StudySize {
 }
 
 /// Says what a study is waiting for.
-pub fn waiting_for_sites<'a>(ready: usize, awaited: usize, absent: impl Iterator<Item = &'a Site>) -> String {
-    let names = Vec::from_iter(absent.map(|site| site.name.as_str())).join(", ");
-    let absent = if names.is_empty() { names } else { format!(" (not ready: {names})") };
-    format!("waiting for sites: {ready} of {awaited} are ready{absent}")
+pub fn waiting_for_sites(ready: usize, awaited: usize, absent: &[&Site], finished: &[&Site]) -> String {
+    let names = |sites: &[&Site]| Vec::from_iter(sites.iter().map(|site| site.name.as_str())).join(", ");
+    let groups: Vec<String> = [("not ready", absent), ("out of epochs", finished)]
+        .into_iter()
+        .filter(|(_, sites)| !sites.is_empty())
+        .map(|(state, sites)| format!("{state}: {}", names(sites)))
+        .collect();
+    let details = if groups.is_empty() { String::new() } else { format!(" ({})", groups.join("; ")) };
+    format!("waiting for sites: {ready} of {awaited} are ready{details}")
 }
 
 impl Coordinator {
@@ -48,7 +54,7 @@ impl Coordinator {
         self.workers.get(&id).is_some_and(|worker| worker.is_ready() && !worker.is_loading)
     }
 
-    /// The sites that could train now.
+    /// The training sites that are connected and have loaded their data, including those that are out of epochs.
     fn present_sites(&self) -> usize {
         self.workers.keys().filter(|&&id| self.is_present(id) && self.study.trains(id)).count()
     }
@@ -59,7 +65,12 @@ impl Coordinator {
 
     /// Says how many of the `awaited` sites could train now, and which of the invited ones could not.
     pub(super) fn describe_wait(&self, awaited: usize) -> String {
-        waiting_for_sites(self.present_sites(), awaited, self.absent_sites())
+        let trainers = self.study.sites.values().filter(|site| site.trains());
+        let (finished, unfinished): (Vec<_>, Vec<_>) =
+            trainers.partition(|site| self.workers.get(&site.worker).is_some_and(Worker::has_finished));
+        let (ready, absent): (Vec<_>, Vec<_>) =
+            unfinished.into_iter().partition(|site| self.is_present(site.worker));
+        waiting_for_sites(ready.len(), awaited, &absent, &finished)
     }
 
     /// The number of sites that the start still waits for, including those that are present.
