@@ -102,6 +102,13 @@ fn a_study_follows_its_rules_whatever_its_sites_do() {
 }
 
 #[test]
+fn a_restarted_site_without_epochs_does_not_complete_a_quorum() {
+    // Of a combiner's four sites, one is gone for good, and one restarts after its last epoch.
+    let counts = study::verified(&study::Config::drawn(12_117_667), false);
+    assert_eq!(counts.of("studies left waiting"), 1);
+}
+
+#[test]
 fn a_training_that_diverges_ends_by_name() {
     let (scaling, rate) = (StalenessScaling::None, 40.0);
     for mode in [

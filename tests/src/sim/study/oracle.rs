@@ -45,6 +45,8 @@ pub(super) struct Oracle<'a> {
 /// What has happened since the server was last started.
 #[derive(Default)]
 struct SinceRestart {
+    /// The sites that this server knows to be out of epochs. A restarted site learns that only with its next model.
+    finished: BTreeSet<usize>,
     rejected: BTreeSet<Entry>,
     rejections: BTreeMap<WorkerId, u32>,
     /// Whether the open round has lost an update to a rejection.
@@ -88,6 +90,9 @@ impl<'a> Oracle<'a> {
                 self.installed(*step, counts)
             }
             Effect::Order { shard: ShardId(0), order: Order::Conclude } => self.check_concluded(counts),
+            Effect::Order { shard: ShardId(0), order: Order::Done { worker } } => {
+                self.recent.finished.extend(self.out_of_epochs.get(&(worker.0 as usize)))
+            }
             Effect::Rejection { worker, .. } => {
                 *self.recent.rejections.entry(*worker).or_default() += 1;
                 self.recent.is_round_spoiled = true;

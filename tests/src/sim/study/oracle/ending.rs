@@ -47,7 +47,7 @@ impl Oracle<'_> {
     pub(in crate::sim::study) fn check_waiting(&self, sites: &[Site]) {
         let running = self.trainers().filter(|&site| sites[site].is_running());
         let (finished, training): (Vec<usize>, Vec<usize>) =
-            running.partition(|&site| sites[site].awaits_result());
+            running.partition(|&site| sites[site].awaits_result() || self.recent.finished.contains(&site));
         assert!(training.len() < self.quorum(), "the study hangs although sites {training:?} are a quorum");
         assert!(
             !self.is_exhausted_by(finished.len()),
