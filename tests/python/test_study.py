@@ -132,6 +132,10 @@ def test_a_site_without_epochs_is_not_counted_as_ready(study, remedy):
     else:
         sites[1].send_signal(signal.SIGINT)
         sites[1].wait()
+        too_early = study.site(1)
+        server.until(lambda: "s1: joined, but counts as out of epochs" in server.output)
+        too_early.send_signal(signal.SIGINT)
+        too_early.wait()
         server = study.restart()
         sites[1] = study.site(1)
         later_cohorts = [[0, 1]] * 2

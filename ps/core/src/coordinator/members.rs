@@ -261,10 +261,13 @@ impl Coordinator {
             }
         }
         // The organizer of a study reads these events in the terminal.
-        let what = self
-            .plan
-            .study
-            .map_or_else(|| format!("joined as incarnation {incarnation}"), |_| "joined".into());
+        let what = match self.plan.study {
+            Some(_) if is_done && !self.is_study_over() => {
+                "joined, but counts as out of epochs until this server restarts".into()
+            }
+            Some(_) => "joined".into(),
+            None => format!("joined as incarnation {incarnation}"),
+        };
         out.push(Effect::Membership { worker: id, what });
         let moved = self.deal_hosts();
         if self.is_placed() {
