@@ -179,10 +179,29 @@ def test_an_empty_row_that_cannot_be_predicted_gets_a_warning(workspace, windlas
     assert len(result.stdout.splitlines()) == 3 and "line 3: empty rows get no prediction" in result.stderr
 
 
+def test_errors_name_a_repeated_or_missing_header(workspace, windlass):
+    rows = "1,True,yes\n2,False,no\n" * 20
+    table = "a,b,label\n" + rows
+    for name, text in {"data": table, "twice": table * 2, "bare": rows}.items():
+        (workspace.path / f"{name}.csv").write_text(text)
+    windlass("train --data data.csv --workers 1 --run-dir run")
+    for command in "eval run", "predict run", "plan":
+        assert "line 42: the header is repeated" in windlass(f"{command} --data twice.csv", code=3).stderr
+    assert "has no column a" in windlass("predict run --data bare.csv", code=3).stderr
+
+
+def test_a_repeated_header_is_noticed_among_text_columns(workspace, windlass):
+    table = "color,size,label\n" + "red,S,yes\nblue,L,no\n" * 20
+    (workspace.path / "data.csv").write_text(table)
+    (workspace.path / "twice.csv").write_text(table * 2)
+    assert "line 42: the header is repeated" in windlass("plan --data twice.csv", code=3).stderr
+    windlass("train --data data.csv --workers 1 --run-dir run")
+    assert "line 42: this row equals the header" in windlass("predict run --data twice.csv").stderr
+
+
 def test_classes_that_look_accidental_get_a_warning(workspace, windlass):
     table = "color,size,target\n" + "red,S,True\nblue,L,False\n" * 20
     for text, warning in (
-        (table * 3, "line 42: this row equals the header"),
         ("North school,class,5B\n" + table, 'line 2: the class "size" occurs only once'),
         (table + "red,S,TRUE\n" * 2, 'line 42: "TRUE" and "True" are different classes'),
     ):

@@ -179,6 +179,36 @@ def test_no_position_is_kept_for_a_file_of_another_layout(workspace, header):
     assert "found no rating column" in windlass(workspace, "eval run --data other.csv", code=3)
 
 
+@pytest.mark.parametrize(
+    ("header", "line", "role"),
+    [
+        ("item,user,rating\n", "{i},{u},{r}\n", "user"),
+        ("user,item,day,rating\n", "{u},{i},2,{r}\n", "rating"),
+    ],
+)
+def test_a_header_is_required_if_training_had_another_column_order(workspace, header, line, role):
+    write(workspace.path / "train.csv", TRAINING, header, line)
+    write(workspace.path / "test.csv", TEST, "", line)
+    write(workspace.path / "named.csv", TEST, "uid,iid,stars\n")
+    model = train(workspace, "run", "--data train.csv --epochs 1")
+    commands = ["eval run --data", "train --init-from run --data"]
+    commands += ["train --model mf:4 --data train.csv --test-data"]
+    if role == "user":
+        commands += ["predict run --data", "recommend run --user 1 --data"]
+    for command in commands:
+        error = windlass(workspace, f"{command} test.csv", code=3)
+        assert f'name the column "{role}" in a header' in error and "precedence" not in error
+    result = json.loads(windlass(workspace, "eval run --json --data named.csv"))
+    assert result["test_rmse"] == pytest.approx(model.rmse(TEST), rel=1e-5)
+
+
+@pytest.mark.parametrize("second", ["user,item,rating", "item,user,rating", "\ufeffuser,item,rating"])
+def test_a_repeated_header_is_rejected(workspace, model, second):
+    (workspace.path / "both.csv").write_bytes(f"user,item,rating\n1,2,3\n{second}\n2,3,4\n".encode())
+    for command in "eval run", "predict run", "recommend run --user 1", "train --model mf:4":
+        assert "line 3: the header is repeated" in windlass(workspace, f"{command} --data both.csv", code=3)
+
+
 @pytest.mark.parametrize("command", ["eval", "predict"])
 def test_columns_that_are_read_by_position_are_named(workspace, model, command):
     write(workspace.path / "plain.csv", TEST, "")

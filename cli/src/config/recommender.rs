@@ -6,7 +6,7 @@ use windlass_common::exit::Exit;
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{Mode, Model, Plan, RatingColumns, RatingScale, RatingSchema};
 use windlass_worker::data::ratings::{
-    RatingData, RatingFiles, RatingReader, Ratings, TestRatings, adapt_columns, header_for_positions,
+    RatingData, RatingFiles, RatingReader, Ratings, TestRatings, adapt_columns, read_header,
 };
 use windlass_worker::models::MatrixFactorization;
 
@@ -30,7 +30,9 @@ const DECAY_MAX: f64 = 0.2;
 pub(crate) fn columns_in(file: &Path, plan: &Plan) -> RatingColumns {
     let Some(schema) = plan.ratings() else { return RatingColumns::default() };
     let columns = adapt_columns(schema, file);
-    if columns != schema.columns {
+    let RatingColumns { user, item, rating } = &schema.columns;
+    let flags = [(user, &columns.user), (item, &columns.item), (rating, &columns.rating)];
+    if flags.iter().any(|(given, adapted)| given.is_some() && given != adapted) {
         remark_once(&format!(
             "note: the header of {} takes precedence over the column positions of the run {}",
             file.display(),
@@ -106,7 +108,7 @@ impl RunConfig {
         // This also rejects positions that do not fit the file.
         let described =
             RatingReader::open(&files.train, &schema.columns).or_exit(Exit::Input)?.describe_columns();
-        schema.header = header_for_positions(&files.train, &schema.columns);
+        schema.header = read_header(&files.train, &schema.columns);
         let data = RatingData::load(plan, &schema, &path).or_exit(Exit::Input)?;
         // With validation, a mistake in the test file would otherwise show only after training. Without it, the
         // file is read below, and a pipe can be read only once.

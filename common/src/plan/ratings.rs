@@ -14,7 +14,7 @@ pub struct RatingSchema {
     /// The columns that the user has specified.
     #[serde(default)]
     pub columns: RatingColumns,
-    /// The header of the training file, if it has one and any of `columns` is a position.
+    /// The header of the training file, if it has one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub header: Vec<String>,
     /// How ratings relate to the model's scores.

@@ -96,7 +96,7 @@ pub(super) fn places(
     }
     let is_feature = |&(place, name): &(usize, &String)| places[place] == Column::Unread && !name.is_empty();
     let (features, found): (Vec<usize>, Vec<&String>) = names.iter().enumerate().filter(is_feature).unzip();
-    if features.is_empty() {
+    if features.is_empty() && !of_plan {
         let what = "columns besides the label";
         let what = if group.is_some() { "columns besides the label and the client" } else { what };
         return Err(DataError::Empty { file: file.to_owned(), what });

@@ -5,6 +5,9 @@ use std::path::{Path, PathBuf};
 
 use super::{BYTES_MAX, CLASSES_MAX, GROUPS_MAX};
 
+pub(super) const REPEATED_HEADER_HINT: &str =
+    "remove that line, and check that the rows below it have the same column order";
+
 /// Why data cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs)]
@@ -98,6 +101,8 @@ pub enum DataError {
          --missing mean or --drop-column {column:?}", file.display()
     )]
     NoValue { file: PathBuf, line: u64, column: String },
+    #[error("{} line {line}: the header is repeated; hint: {REPEATED_HEADER_HINT}", file.display())]
+    RepeatedHeader { file: PathBuf, line: u64 },
     #[error(
         "{} line {line}, column {column}: {found} and {other} in line {other_line} use different number \
          formats; hint: use either decimal points or decimal commas throughout the file", file.display()

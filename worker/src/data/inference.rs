@@ -74,6 +74,9 @@ pub(super) fn infer(file: &Path, columns: Columns<'_>) -> Result<Vec<InferredCol
     let mut statistics = Vec::from_iter(features.iter().map(|_| Statistics::default()));
     let mut numbers = Numbers::new(Decimal::Point);
     for_each_row::<DataError>(file, text, &header, &places, |row, line| {
+        if header.equals(row) {
+            return Err(DataError::RepeatedHeader { file: file.to_owned(), line });
+        }
         for (cell, place) in row.iter().zip(&places) {
             if let Column::Feature(feature) = *place {
                 statistics[feature].add(cell, line, &mut numbers);

@@ -174,7 +174,7 @@ impl Table {
                 first_blank.get_or_insert(line);
                 return Ok(());
             }
-            // Without categories, a repeated header fails as an invalid number.
+            // Without categories, a repeated header fails to encode below.
             if !columns.schema.categories.is_empty() && header.equals(row) {
                 first_header.get_or_insert(line);
             }
@@ -191,7 +191,10 @@ impl Table {
                 match *place {
                     Column::Feature(feature) => encoders[feature]
                         .encode(cell, line, &mut numbers, &mut table.values[start..])
-                        .map_err(|unread| not_read(file, unread, line, name, cell))?,
+                        .map_err(|unread| match header.equals(row) {
+                            true => DataError::RepeatedHeader { file: file.to_owned(), line }.into(),
+                            false => not_read(file, unread, line, name, cell),
+                        })?,
                     Column::Label => table.add_label(cell, line)?,
                     Column::Group => table.add_group(cell, line)?,
                     Column::Dropped | Column::Unread => {}

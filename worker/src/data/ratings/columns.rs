@@ -26,10 +26,8 @@ const RATING: usize = 2;
 const LISTED_CHARS_MAX: usize = 200;
 
 /// The value of [`RatingSchema::header`] for this training file. Errors are left to reading its ratings.
-pub fn header_for_positions(file: &Path, columns: &RatingColumns) -> Vec<String> {
-    let mut flags = [&columns.user, &columns.item, &columns.rating].into_iter().flatten();
-    let records = first_record(file).filter(|_| flags.any(|flag| parse_position(flag).is_some()));
-    let found = records.and_then(|records| ColumnPositions::find(&records, columns, true).ok());
+pub fn read_header(file: &Path, columns: &RatingColumns) -> Vec<String> {
+    let found = first_record(file).and_then(|records| ColumnPositions::find(&records, columns, true).ok());
     found.filter(|found| found.has_header).map(|found| found.fields).unwrap_or_default()
 }
 
@@ -37,7 +35,7 @@ pub fn header_for_positions(file: &Path, columns: &RatingColumns) -> Vec<String>
 ///
 /// If `file` has a header, a position gives way to the name that it had in training, or else to a usual name. If
 /// there is neither, the position is kept only as long as nothing shows that the layouts differ.
-/// An unreadable `file` changes nothing, because reading its ratings reports that.
+/// An unreadable `file` is no error here, because reading its ratings reports that.
 pub fn adapt_columns(schema: &RatingSchema, file: &Path) -> RatingColumns {
     let fields = first_record(file).map(|records| fields_of(&records)).unwrap_or_default();
     let RatingSchema { columns, header: names, .. } = schema;
@@ -52,8 +50,18 @@ pub fn adapt_columns(schema: &RatingSchema, file: &Path) -> RatingColumns {
         };
         names.get(position).and_then(|name| find_name(&fields, role, Some(name))).or_else(|| usual(role))
     });
-    if fields == *names || named.iter().flatten().count() < 2 {
+    if fields == *names {
         return columns.clone();
+    }
+    if named.iter().flatten().count() < 2 {
+        // Without a header, the file may have either the default order or that of training. Where the two differ,
+        // requiring the column's name turns a guess into an error.
+        let [user, item, rating] = [0, 1, 2].map(|role| {
+            let displaced =
+                find_name(names, role, None).filter(|&found| found != role && named[role].is_none());
+            flags[role].map(str::to_owned).or_else(|| Some(names[displaced?].clone()))
+        });
+        return RatingColumns { user, item, rating };
     }
     let has_moved = |role: usize| {
         flags[role].and_then(parse_position).zip(named[role]).is_some_and(|(before, now)| before != now)
@@ -124,6 +132,13 @@ impl ColumnPositions {
             ));
         }
         Ok(Self { user, item, rating, has_header, fields })
+    }
+
+    /// Whether the current record has the header's names in any order, as it does in concatenated files.
+    pub(super) fn is_header(&self, records: &Records<'_>) -> bool {
+        let is_name =
+            |field: &str| self.fields.iter().any(|name| name == field.trim_start_matches('\u{feff}'));
+        self.has_header && records.record.iter().all(|field| is_name(&decode(field)))
     }
 
     pub(super) fn describe(&self) -> String {

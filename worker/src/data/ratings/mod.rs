@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::split::hold_out;
 use super::{DataError, table};
-pub use columns::{adapt_columns, header_for_positions};
+pub use columns::{adapt_columns, read_header};
 pub use reader::{RatingReader, RatingRow};
 
 /// Without a test file, one rating in this many is held out, as for classifiers.

@@ -9,6 +9,7 @@ use super::columns::ColumnPositions;
 use super::no_ratings;
 use super::records::Records;
 use crate::data::DataError;
+use crate::data::error::REPEATED_HEADER_HINT;
 use crate::data::text::decode;
 
 /// Squared errors of ratings up to this magnitude fit into an f32.
@@ -82,6 +83,9 @@ impl<'a> RatingReader<'a> {
     pub fn next_row(&mut self) -> Result<Option<RatingRow<'_>>, DataError> {
         if !std::mem::take(&mut self.is_pending) && !self.records.advance()? {
             return Ok(None);
+        }
+        if self.positions.is_header(&self.records) {
+            return Err(self.records.error("the header is repeated", REPEATED_HEADER_HINT));
         }
         let (user, item) =
             (self.field(self.positions.user, "user")?, self.field(self.positions.item, "item")?);
