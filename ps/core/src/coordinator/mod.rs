@@ -504,6 +504,10 @@ impl Coordinator {
     }
 
     fn close(&mut self, now: Time, cohort: Vec<Entry>, out: &mut Vec<Effect>) {
+        // Workers keep pushing until they learn that the run has failed.
+        if self.has_ended() {
+            return;
+        }
         let (step, ready) = (self.closing.open(), self.ready());
         let has_reached_target = self.summarize_validations(out);
         self.closing.close(&cohort, &ready);
