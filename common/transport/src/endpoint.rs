@@ -28,6 +28,11 @@ use crate::role::Role;
 use crate::tls::Service;
 use crate::tunnel::Dialer;
 
+/// With this many connections open, or more than half of the limit, a new peer must first show that it receives
+/// packets at its address. That costs it one round trip, and forged packets then cause no key exchange and hold no
+/// connection (RFC 9000, section 8.1.2).
+const VALIDATE_ADDRESSES_FROM: usize = 64;
+
 /// A UDP socket on which a process accepts and opens connections. Clones share it.
 ///
 /// One task of the tokio runtime that an endpoint was made in drives it, and one task drives each connection.
@@ -223,9 +228,8 @@ impl Endpoint {
                 incoming.refuse();
                 continue;
             }
-            if open > limit / 2 && incoming.may_retry() {
-                // The second half is for peers that have shown that they receive at the address they claim,
-                // so that forged packets cannot fill it. A refused peer comes back by itself, with a token.
+            if open >= VALIDATE_ADDRESSES_FROM.min(limit / 2 + 1) && incoming.may_retry() {
+                // A real peer comes back by itself, with a token.
                 let _ = incoming.retry();
                 continue;
             }

@@ -274,23 +274,47 @@ async fn an_unfinished_handshake_keeps_nobody_waiting() {
     .await;
 }
 
+/// Sends the first packet of a real handshake from a socket that sends nothing else, and waits for the response.
+async fn fall_silent(run: &Run, server: SocketAddr) -> tokio::net::UdpSocket {
+    let catcher = tokio::net::UdpSocket::bind(loopback()).await.unwrap();
+    let (client, address) = (run.client(), catcher.local_addr().unwrap());
+    let connecting = tokio::spawn(async move { client.connect(address, SERVER, LONG).await });
+    let mut packet = [0; 2000];
+    let length = catcher.recv(&mut packet).await.unwrap();
+    connecting.abort();
+    catcher.send_to(&packet[..length], server).await.unwrap();
+    while catcher.recv_from(&mut packet).await.unwrap().1 != server {}
+    catcher
+}
+
+#[tokio::test]
+async fn only_64_handshakes_begin_for_peers_that_have_not_proved_their_address() {
+    bounded(async {
+        let mut run = Run::with(Limits { handshake: LONG, idle: LONG, ..Limits::default() });
+        (run.limits.connections, run.limits.window_when_full) = (2048, Some(1 << 20));
+        let (server, address) = run.listen();
+        let (mut begun, mut silent) = (Vec::new(), Vec::new());
+        tokio::select! {
+            () = async { loop { begun.push(server.accept().await) } } => {}
+            () = async { for _ in 0..100 { silent.push(fall_silent(&run, address).await) } } => {}
+        }
+        assert_eq!(begun.len(), 64);
+
+        let mut accepted = accept_all(&server);
+        let _opened = run.client().connect(address, SERVER, LONG).await.unwrap();
+        assert_eq!(accepted.recv().await.unwrap().unwrap().peer(), WORKER);
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn a_peer_that_falls_silent_in_its_handshake_is_given_up_alone() {
     bounded(async {
         let run = Run::with(Limits { handshake: Duration::from_millis(500), ..Limits::default() });
         let (server, address) = run.listen();
         let mut accepted = accept_all(&server);
-        // The first packet of a real handshake, replayed from a socket that never says another word.
-        let catcher = tokio::net::UdpSocket::bind(loopback()).await.unwrap();
+        let catcher = fall_silent(&run, address).await;
         let catch_address = catcher.local_addr().unwrap();
-        let client = run.client();
-        let connecting = tokio::spawn(async move { client.connect(catch_address, SERVER, LONG).await });
-        let mut packet = [0; 2000];
-        let (length, _) = catcher.recv_from(&mut packet).await.unwrap();
-        connecting.abort();
-        catcher.send_to(&packet[..length], address).await.unwrap();
-        let mut reply = [0; 2000];
-        catcher.recv_from(&mut reply).await.unwrap();
 
         // The server has answered it, and is now waiting for it; a proper client gets through meanwhile.
         let client = run.client();
