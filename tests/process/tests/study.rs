@@ -29,7 +29,7 @@ use windlass_transport::{
 const WITHIN: Duration = Duration::from_secs(120);
 const SERVER: Role = Role::Server(ServerId(0));
 const SHARD: ShardId = ShardId(0);
-const IDLE_CONNECTIONS: usize = 1000;
+const STRANGERS: usize = 1000;
 
 /// What each role may send on each kind of stream, as docs/concepts/security.md describes it.
 fn allowed(role: Role, stream: Stream) -> &'static str {
@@ -301,24 +301,47 @@ async fn a_site_that_sends_corrupted_messages_cannot_end_the_study() {
     assert!(output.matches("own: joined").count() > 1 && !output.contains("panicked"), "{output}");
 }
 
-/// Opens TCP connections that send nothing, and opens each again a second after the server has closed it.
-fn idle_tcp(server: SocketAddr, tasks: &mut JoinSet<()>) {
-    let limit = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
-    for _ in 0..IDLE_CONNECTIONS {
-        tasks.spawn(async move {
-            while let Ok(mut stream) = TcpStream::connect(server).await {
-                let _ = stream.read(&mut [0]).await;
-                sleep(Duration::from_secs(1)).await;
+/// A client with a certificate of another run.
+fn stranger() -> Endpoint {
+    let identity = RunAuthority::new("other").unwrap().issue(Role::Observer).unwrap();
+    Endpoint::client(&identity, &Limits::default()).unwrap()
+}
+
+/// Relays a QUIC handshake until the server has accepted the connection, and then falls silent.
+async fn stall_handshake(client: &Endpoint, server: SocketAddr) -> UdpSocket {
+    /// The bits that mark a Retry packet, which asks a client to prove its address (RFC 9000, section 17.2.5).
+    const RETRY: u8 = 0b1011_0000;
+    let relay = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let relaying = async {
+        let (client, mut packet) = (relay.peek_sender().await.unwrap(), [0; 2000]);
+        loop {
+            let (length, sender) = relay.recv_from(&mut packet).await.unwrap();
+            if sender == server && packet[0] & RETRY != RETRY {
+                return;
             }
-        });
+            relay.send_to(&packet[..length], if sender == server { client } else { server }).await.unwrap();
+        }
+    };
+    tokio::select! {
+        ended = client.connect(relay.local_addr().unwrap(), SERVER, WITHIN) => panic!("{ended:?}"),
+        () = relaying => relay,
     }
 }
 
-/// Begins QUIC handshakes that never finish, because a relay drops the server's responses.
-async fn idle_quic(server: SocketAddr, tasks: &mut JoinSet<()>) {
+/// Opens TCP and QUIC connections that never authenticate, and returns their sockets.
+async fn open_idle_connections(server: SocketAddr) -> Vec<(TcpStream, UdpSocket)> {
+    let (client, mut sockets) = (stranger(), Vec::new());
+    for _ in 0..STRANGERS {
+        sockets.push((TcpStream::connect(server).await.unwrap(), stall_handshake(&client, server).await));
+    }
+    sockets
+}
+
+/// Opens TCP connections again a second after the server has closed them. Also begins QUIC handshakes that start
+/// over every few seconds, because a relay drops the server's responses.
+async fn keep_reconnecting(server: SocketAddr) -> JoinSet<()> {
     let relay = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-    let (address, stranger) = (relay.local_addr().unwrap(), RunAuthority::new("other").unwrap());
+    let (address, client, mut tasks) = (relay.local_addr().unwrap(), stranger(), JoinSet::new());
     tasks.spawn(async move {
         let (onward, mut buffer) =
             (UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap(), vec![0; 1 << 16]);
@@ -326,40 +349,56 @@ async fn idle_quic(server: SocketAddr, tasks: &mut JoinSet<()>) {
             let _ = onward.send_to(&buffer[..length], server).await;
         }
     });
-    let endpoint = Endpoint::client(&stranger.issue(Role::Observer).unwrap(), &Limits::default()).unwrap();
-    for _ in 0..IDLE_CONNECTIONS {
-        let endpoint = endpoint.clone();
-        tasks.spawn(async move { drop(endpoint.connect(address, SERVER, 10 * WITHIN).await) });
+    for _ in 0..STRANGERS {
+        tasks.spawn(async move {
+            while let Ok(mut stream) = TcpStream::connect(server).await {
+                let _ = stream.read(&mut [0]).await;
+                sleep(Duration::from_secs(1)).await;
+            }
+        });
+        let client = client.clone();
+        tasks.spawn(async move { drop(client.connect(address, SERVER, 10 * WITHIN).await) });
         sleep(Duration::from_millis(1)).await;
+    }
+    tasks
+}
+
+/// Checks that rounds continue and that sites can connect under a load, and prints how long the rounds take.
+async fn assert_trains_despite<T>(start_load: impl AsyncFnOnce(SocketAddr) -> T, check_load: impl FnOnce(T)) {
+    let limit = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
+    let study = Study::start("--sites 2 --rounds 1000000 --scale none");
+    let _sites = [("a", "udp"), ("b", "tcp")]
+        .map(|(name, via)| study.windlass(&format!("site {name}.invite --data data.csv --via {via}")));
+    study.wait_for_rounds(200).await;
+    let before = study.rounds();
+    let load = start_load(study.address).await;
+    let loaded = study.rounds();
+    study.wait_for_rounds(loaded + 201).await;
+    for via in ["udp", "tcp"] {
+        let check = study.windlass(&format!("site own.invite --check --via {via}"));
+        tokio::task::spawn_blocking(|| check.end(WITHIN).well()).await.unwrap();
+    }
+    check_load(load);
+
+    let closed = lines(&study.path("study")).into_iter().filter(|event| event["event"] == "closed");
+    let times = Vec::from_iter(closed.map(|event| event["at_us"].as_u64().unwrap()));
+    let phases =
+        [("before", 0..before), ("while opening", before - 1..loaded + 1), ("after", loaded..loaded + 200)];
+    for (phase, rounds) in phases {
+        let mut durations = Vec::from_iter(times[rounds].windows(2).map(|pair| pair[1] - pair[0]));
+        durations.sort_unstable();
+        let (median, total) = (durations[durations.len() / 2], durations.iter().sum::<u64>());
+        println!("{phase}: the median round takes {} ms, over {} ms", median as f64 / 1e3, total / 1000);
     }
 }
 
 #[tokio::test]
 async fn idle_connections_neither_stop_rounds_nor_lock_sites_out() {
-    let study = Study::start("--sites 2 --rounds 1000000 --scale none");
-    let site =
-        |name: &str, via: &str| study.windlass(&format!("site {name}.invite --data data.csv --via {via}"));
-    let (_sites, mut idle) = ([site("a", "udp"), site("b", "tcp")], JoinSet::new());
-    study.wait_for_rounds(200).await;
-    let before = study.rounds();
-    idle_tcp(study.address, &mut idle);
-    idle_quic(study.address, &mut idle).await;
-    let during = study.rounds();
-    study.wait_for_rounds(during + 200).await;
+    assert_trains_despite(open_idle_connections, drop).await;
+}
 
-    let closed =
-        || Vec::from_iter(lines(&study.path("study")).into_iter().filter(|event| event["event"] == "closed"));
-    let times = Vec::from_iter(closed().iter().map(|event| event["at_us"].as_u64().unwrap()));
-    for (label, rounds) in [("without", 0..before), ("with", during..during + 200)] {
-        let mut durations = Vec::from_iter(times[rounds].windows(2).map(|pair| pair[1] - pair[0]));
-        durations.sort_unstable();
-        let [median, longest] =
-            [durations.len() / 2, durations.len() - 1].map(|index| durations[index] as f64 / 1e3);
-        println!("{label} idle connections, the median round takes {median} ms and the longest {longest} ms");
-    }
-    for via in ["udp", "tcp"] {
-        let check = study.windlass(&format!("site own.invite --check --via {via}"));
-        tokio::task::spawn_blocking(|| check.end(WITHIN).well()).await.unwrap();
-    }
-    assert!(idle.try_join_next().is_none());
+#[tokio::test]
+async fn strangers_that_keep_reconnecting_neither_stop_rounds_nor_lock_sites_out() {
+    assert_trains_despite(keep_reconnecting, |mut tasks| assert!(tasks.try_join_next().is_none())).await;
 }
