@@ -308,10 +308,9 @@ fn stranger() -> Endpoint {
 }
 
 /// Relays a QUIC handshake until the server has accepted the connection, and then falls silent.
-async fn stall_handshake(client: &Endpoint, server: SocketAddr) -> UdpSocket {
+async fn stall_handshake(client: &Endpoint, relay: &UdpSocket, server: SocketAddr) {
     /// The bits that mark a Retry packet, which asks a client to prove its address (RFC 9000, section 17.2.5).
     const RETRY: u8 = 0b1011_0000;
-    let relay = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let relaying = async {
         let (client, mut packet) = (relay.peek_sender().await.unwrap(), [0; 2000]);
         loop {
@@ -324,15 +323,18 @@ async fn stall_handshake(client: &Endpoint, server: SocketAddr) -> UdpSocket {
     };
     tokio::select! {
         ended = client.connect(relay.local_addr().unwrap(), SERVER, WITHIN) => panic!("{ended:?}"),
-        () = relaying => relay,
+        () = relaying => {}
     }
 }
 
 /// Opens TCP and QUIC connections that never authenticate, and returns their sockets.
 async fn open_idle_connections(server: SocketAddr) -> Vec<(TcpStream, UdpSocket)> {
     let (client, mut sockets) = (stranger(), Vec::new());
-    for _ in 0..STRANGERS {
-        sockets.push((TcpStream::connect(server).await.unwrap(), stall_handshake(&client, server).await));
+    for host in (Ipv4Addr::new(127, 1, 0, 1)..).take(STRANGERS) {
+        // The relays share the study's reserved port, where no stray packet of another test arrives.
+        let relay = UdpSocket::bind((host, server.port())).await.unwrap();
+        stall_handshake(&client, &relay, server).await;
+        sockets.push((TcpStream::connect(server).await.unwrap(), relay));
     }
     sockets
 }
