@@ -199,6 +199,17 @@ def test_a_repeated_header_is_noticed_among_text_columns(workspace, windlass):
     assert "line 42: this row equals the header" in windlass("predict run --data twice.csv").stderr
 
 
+@pytest.mark.parametrize("rows", ["red,S,yes\nblue,L,no\n", "1,2,yes\n3,4,no\n"])
+def test_a_header_that_is_repeated_in_another_order_is_rejected(workspace, windlass, rows):
+    (workspace.path / "data.csv").write_text("a,b,label\n" + rows * 20 + "b,a,label\n" + rows * 20)
+    assert "line 42: the header is repeated" in windlass("plan --data data.csv", code=3).stderr
+
+
+def test_numbers_are_data_even_if_they_match_a_numbered_header(workspace, windlass):
+    (workspace.path / "data.csv").write_text("0,1,2\n" + "0,1,2\n2,0,1\n" * 20)
+    windlass("plan --data data.csv --label-column 2", code=0)
+
+
 def test_classes_that_look_accidental_get_a_warning(workspace, windlass):
     table = "color,size,target\n" + "red,S,True\nblue,L,False\n" * 20
     for text, warning in (

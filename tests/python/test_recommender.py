@@ -209,6 +209,14 @@ def test_a_repeated_header_is_rejected(workspace, model, second):
         assert "line 3: the header is repeated" in windlass(workspace, f"{command} --data both.csv", code=3)
 
 
+@pytest.mark.parametrize(("role", "position"), [("user", 1), ("item", 2), ("rating", 3)])
+def test_a_duplicate_column_name_requires_a_position(workspace, role, position):
+    write(workspace.path / "data.csv", TRAINING, f"user,item,rating,{role}\n", "{u},{i},{r},1\n")
+    command = "plan --model mf:4 --data data.csv"
+    assert f'several columns are named "{role}"' in windlass(workspace, command, code=3)
+    windlass(workspace, f"{command} --{role}-column {position}", code=0)
+
+
 @pytest.mark.parametrize("command", ["eval", "predict"])
 def test_columns_that_are_read_by_position_are_named(workspace, model, command):
     write(workspace.path / "plain.csv", TEST, "")

@@ -44,9 +44,19 @@ impl Header {
         }
     }
 
-    /// Whether a row repeats the names, as it does where files have been concatenated.
+    /// Whether a row repeats the names in any order, as it does where files have been concatenated. A row of numbers is
+    /// data, even if the columns are numbered.
     pub(super) fn equals(&self, row: &ByteRecord) -> bool {
-        row.iter().zip(&self.names).all(|(cell, name)| decode(cell) == *name)
+        let cells = row.iter().map(decode).filter(|cell| !cell.is_empty());
+        let Some(word) = cells.clone().find(|cell| cell.contains(char::is_alphabetic)) else { return false };
+        if !self.names.iter().any(|name| *name == word) {
+            return false;
+        }
+        let mut cells = Vec::from_iter(cells);
+        let mut names = Vec::from_iter(self.names.iter().map(String::as_str).filter(|name| !name.is_empty()));
+        cells.sort_unstable();
+        names.sort_unstable();
+        cells == names
     }
 
     /// The number of columns, if the header has one of this name.

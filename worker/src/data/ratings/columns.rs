@@ -122,6 +122,16 @@ impl ColumnPositions {
                 "train with all of `--user-column`, `--item-column` and `--rating-column`",
             ));
         }
+        for (role, position) in [Some(user), Some(item), rating].into_iter().enumerate() {
+            if let Some(position) = position.filter(|_| has_header && numbered[role].is_none())
+                && fields.iter().filter(|&field| *field == fields[position]).count() > 1
+            {
+                return Err(records.error(
+                    format!("several columns are named {:?}", quote(&fields[position])),
+                    format!("rename one, or train with `--{}-column` and a position from 1", ROLES[role].0),
+                ));
+            }
+        }
         if has_header
             && flags[ITEM].is_none()
             && let Some(rival) = rival_of_title(&fields, item, &[Some(user), rating])
