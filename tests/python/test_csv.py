@@ -205,9 +205,16 @@ def test_a_header_that_is_repeated_in_another_order_is_rejected(workspace, windl
     assert "line 42: the header is repeated" in windlass("plan --data data.csv", code=3).stderr
 
 
+@pytest.mark.parametrize("header", [",color,label", "id,main  color,label", "\ufeffid,color,label"])
+def test_a_repeated_header_is_recognized_as_the_file_spells_it(workspace, windlass, header):
+    (workspace.path / "data.csv").write_text((f"{header}\n" + "0,red,yes\n1,blue,no\n" * 20) * 2)
+    assert "line 42: the header is repeated" in windlass("plan --data data.csv", code=3).stderr
+
+
 def test_numbers_are_data_even_if_they_match_a_numbered_header(workspace, windlass):
     (workspace.path / "data.csv").write_text("0,1,2\n" + "0,1,2\n2,0,1\n" * 20)
-    windlass("plan --data data.csv --label-column 2", code=0)
+    planned = windlass("plan --data data.csv --label-column 2 --categories 0=0,2", code=0)
+    assert "header" not in planned.stderr
 
 
 def test_classes_that_look_accidental_get_a_warning(workspace, windlass):

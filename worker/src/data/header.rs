@@ -24,6 +24,8 @@ pub(super) struct Header {
     pub(super) above: usize,
     /// The name of each column. It is empty where neither the header nor the first row below it has anything.
     pub(super) names: Vec<String>,
+    /// The cells that are not empty, as the file spells them.
+    sorted_cells: Vec<String>,
 }
 
 impl Header {
@@ -47,16 +49,10 @@ impl Header {
     /// Whether a row repeats the names in any order, as it does where files have been concatenated. A row of numbers is
     /// data, even if the columns are numbered.
     pub(super) fn equals(&self, row: &ByteRecord) -> bool {
-        let cells = row.iter().map(decode).filter(|cell| !cell.is_empty());
-        let Some(word) = cells.clone().find(|cell| cell.contains(char::is_alphabetic)) else { return false };
-        if !self.names.iter().any(|name| *name == word) {
-            return false;
-        }
-        let mut cells = Vec::from_iter(cells);
-        let mut names = Vec::from_iter(self.names.iter().map(String::as_str).filter(|name| !name.is_empty()));
-        cells.sort_unstable();
-        names.sort_unstable();
-        cells == names
+        // The first word rules out almost every row without an allocation.
+        let word = row.iter().map(decode).find(|cell| cell.contains(char::is_alphabetic));
+        word.is_some_and(|word| self.sorted_cells.iter().any(|cell| *cell == word))
+            && sorted_cells(row) == self.sorted_cells
     }
 
     /// The number of columns, if the header has one of this name.
@@ -78,7 +74,7 @@ struct Candidate {
 impl Candidate {
     fn of(start: &[u8], separator: u8, sought: &str) -> Self {
         let mut rows = reader(start, separator).into_byte_records();
-        let none = Header { separator, above: 0, names: Vec::new() };
+        let none = Header { separator, above: 0, names: Vec::new(), sorted_cells: Vec::new() };
         let mut best = Self { header: none, has_sought: false, has_rows: false };
         let mut widest = 0;
         for above in 0..=ABOVE_MAX {
@@ -92,7 +88,8 @@ impl Candidate {
                 }
             }
             widest = widest.max(width(&names));
-            let found = Self { header: Header { separator, above, names }, has_sought, has_rows: false };
+            let header = Header { separator, above, names, sorted_cells: sorted_cells(&row) };
+            let found = Self { header, has_sought, has_rows: false };
             if found.rank() > best.rank() {
                 best = found;
             }
@@ -120,6 +117,12 @@ impl Candidate {
     fn rank(&self) -> (bool, usize) {
         (self.has_sought, self.header.names.iter().filter(|name| !name.is_empty()).count())
     }
+}
+
+fn sorted_cells(row: &ByteRecord) -> Vec<String> {
+    let mut cells = Vec::from_iter(row.iter().map(decode).filter(|cell| !cell.is_empty()).map(String::from));
+    cells.sort_unstable();
+    cells
 }
 
 /// The number of cells up to the last one that is not empty.

@@ -21,7 +21,7 @@ pub(super) fn for_each_row<E: From<DataError>>(
     places: &[Column],
     mut visit: impl FnMut(&ByteRecord, u64) -> Result<(), E>,
 ) -> Result<(), E> {
-    let Header { separator, above, names } = header;
+    let Header { separator, above, names, .. } = header;
     let named = names.iter().filter(|name| !name.is_empty()).count();
     let expected = names.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1);
     let unnamed = Vec::from_iter((0..places.len()).filter(|&place| places[place] == Column::Unread));
