@@ -28,7 +28,11 @@ run.finish()
 
 # Prints how many copies of the model the worker has held, and how many the servers have held together.
 MEASURED = """
-import os, pathlib, re, torch, windlass, windlass.torch
+import ctypes, os, pathlib, re, torch, windlass, windlass.torch
+
+# Keep tensors out of the heap. Its fragmentation depends on timing, and can add almost a copy to the peak.
+M_MMAP_THRESHOLD = -3
+assert ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 2**20)
 
 def peak(pid):
     return 1024 * int(re.search(r"VmHWM:\\s+(\\d+)", pathlib.Path(f"/proc/{{pid}}/status").read_text())[1])
@@ -119,7 +123,7 @@ def test_parameters_may_be_misaligned_as_those_mapped_from_a_file_are(workspace,
 
 @on_linux
 @requires("torch")
-@pytest.mark.parametrize(("share", "of_worker", "of_servers"), [("average", 4.6, 4.9), ("gradients", 3.6, 9)])
+@pytest.mark.parametrize(("share", "of_worker", "of_servers"), [("average", 4.4, 4.9), ("gradients", 3.6, 9)])
 def test_memory_is_a_few_copies_of_the_model(workspace, share, of_worker, of_servers):
     workspace.train(MEASURED.format(share=share), "--workers 2")
     worker, servers = map(float, re.search(r"copies (\S+) (\S+)", workspace.log(0)).groups())
