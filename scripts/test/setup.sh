@@ -51,7 +51,7 @@ create_venv() {
 python_environment() {
     local torch=2.13.0 stamp="$target/python/installed"
     if [ ! -x "$target/python/bin/python" ] && has micromamba; then
-        micromamba create --quiet --yes --prefix "$target/python" --channel conda-forge \
+        micromamba create --quiet --yes --no-pyc --prefix "$target/python" --channel conda-forge \
             python=3.12 pip "pytorch=$torch=cpu_generic*"
     fi
     create_venv python

@@ -34,9 +34,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "slow: a wide sweep that runs only with --all")
+    config.addinivalue_line(
+        "markers", "slow: a wide sweep or an expensive corner case, which runs only with --all"
+    )
     if shutil.which("windlass") is None:
         raise pytest.UsageError("`windlass` is not on PATH\nhint: install the package with `pip install .`")
+    if not config.getoption("--all"):
+        paths = [str(Path(__file__).parent / "fast_startup"), os.environ.get("PYTHONPATH")]
+        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

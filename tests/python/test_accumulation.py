@@ -66,9 +66,9 @@ def train(workspace, source, flags, arguments):
 @pytest.mark.parametrize(
     "arguments",
     [
-        "gradients 10",
+        pytest.param("gradients 10", marks=slow),
         "gradients 11",
-        "updates 10 10",
+        pytest.param("updates 10 10", marks=slow),
         pytest.param("updates 11 30", marks=slow),
         pytest.param("average 10", marks=slow),
     ],

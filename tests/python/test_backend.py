@@ -16,7 +16,7 @@ CASES = Path(__file__).with_name("collective_cases.py")
 @pytest.mark.parametrize(
     ("size", "flags", "repetitions"),
     [
-        (2, "--servers 1", 1),
+        pytest.param(2, "--servers 1", 1, marks=pytest.mark.slow),
         (3, "--servers 2", 1),
         pytest.param(2, "--servers 2 --shards-per-server 3", 10, marks=pytest.mark.slow),
         pytest.param(3, "--servers 1", 10, marks=pytest.mark.slow),
@@ -212,6 +212,7 @@ def test_timeouts_name_the_missing_rank(workspace):
     assert "timeout of wait()" in wait and record["x"] == 2
 
 
+@pytest.mark.slow
 def test_groups_can_be_destroyed_and_created_again(workspace):
     source = """
     totals = []

@@ -88,7 +88,7 @@ def test_the_model_file_has_every_step_of_every_worker(workspace, workers, flags
     "flags",
     [
         "--mode async",
-        "--mode ssp --staleness 1",
+        pytest.param("--mode ssp --staleness 1", marks=slow),
         pytest.param("--mode async --sync-every 3", marks=slow),
         pytest.param(
             f"--mode diloco --sync-every 3 --in-flight 2 --optimizer sgd --lr 1 {EXACT}", marks=slow
@@ -118,6 +118,7 @@ def test_every_step_counts_between_the_script_s_own_collectives(workspace, flags
     assert workspace.model()["weight"].tolist() == [[expected] * 2]
 
 
+@slow
 def test_frozen_parameters_and_constant_buffers_survive_compression(workspace):
     source = """
     dist.init_process_group("gloo")
@@ -156,7 +157,12 @@ def test_codecs_compress_the_gradients_of_ddp_in_sync(workspace):
 @pytest.mark.parametrize(
     ("example", "flags", "problem"),
     [
-        ("fsdp", "--mode diloco", "FSDP or tensor parallelism cannot be used with `--mode diloco`"),
+        pytest.param(
+            "fsdp",
+            "--mode diloco",
+            "FSDP or tensor parallelism cannot be used with `--mode diloco`",
+            marks=slow,
+        ),
         ("pipeline", "--mode async", "pipeline parallelism cannot be used with `--mode async`"),
         pytest.param("fsdp", "--mode fedavg", "FSDP or tensor parallelism cannot be used", marks=slow),
         pytest.param("pipeline", "--mode ssp", "pipeline parallelism cannot be used", marks=slow),
@@ -263,6 +269,7 @@ def test_wrapping_a_model_again_keeps_every_worker_s_steps(workspace, mode, betw
     assert workspace.model()["weight"].item() == pytest.approx(expected)
 
 
+@slow
 def test_weights_copied_in_at_the_end_bypass_the_outer_optimizer(workspace):
     source = f"{COUNTING}\ntrain(range(12))\nmodel.weight.data.fill_(100 + rank)"
     done = ranks.train(workspace, source, "--workers 2 --mode diloco --sync-every 5")

@@ -104,7 +104,7 @@ def assert_exported(file, state_dict):
             for name in ["adagrad", "filler", "clipping", "max-norm", "overflow", "fused"]
         ),
         ("even", "gradients"),
-        ("restoring", "updates"),
+        slow("restoring", "updates"),
         slow("restoring", "gradients"),
     ],
 )
@@ -117,6 +117,7 @@ def test_two_workers_match_pytorch_in_one_process(workspace, name, share):
     table_cases.assert_matches_pytorch(model, table_cases.CASES[name])
 
 
+@pytest.mark.slow
 def test_one_worker_matches_the_script_without_the_launcher(workspace):
     alone, launched = trial_of(workspace, name="alone"), trial_of(workspace)
     workspace.run(*alone.command, env=alone.env)
@@ -124,7 +125,7 @@ def test_one_worker_matches_the_script_without_the_launcher(workspace):
     assert_identical(launched.result(), alone.result())
 
 
-@pytest.mark.parametrize("share", ["average", "gradients"])
+@pytest.mark.parametrize("share", ["average", slow("gradients")])
 def test_a_killed_worker_changes_nothing_on_five_shards(workspace, undisturbed, share):
     trial = trial_of(workspace, SHARE=share)
     trial.kill_worker(f"{FLAGS} --servers 1 --shards-per-server 5", step=18)
@@ -132,7 +133,7 @@ def test_a_killed_worker_changes_nothing_on_five_shards(workspace, undisturbed, 
     assert_identical(trial.result(), undisturbed(share))
 
 
-@pytest.mark.parametrize("server", [0, 1])
+@pytest.mark.parametrize("server", [0, slow(1)])
 def test_a_standby_takes_over_with_the_same_rows(workspace, undisturbed, server):
     trial = trial_of(workspace)
     # The checkpoint that the run has started from is deleted by then.
@@ -166,7 +167,7 @@ def test_a_run_resumes_on_another_number_of_servers(workspace, undisturbed):
 @pytest.mark.parametrize(
     ("source", "restart_step"),
     [
-        (PLAIN_LOOP, 0),
+        slow(PLAIN_LOOP, 0),
         slow(f"{SETUP}{LOAD_OWN}{JOIN}{SAVE_OWN}", 8),
         (f"{SETUP}{JOIN}{LOAD_OWN}{SAVE_OWN}", 8),
     ],
@@ -217,6 +218,7 @@ def test_a_finished_run_can_be_extended_and_can_start_another(workspace):
     assert counts(workspace, "next") == [7, 5, 3, 2, 1]
 
 
+@pytest.mark.slow
 def test_a_run_that_fails_before_its_first_checkpoint_resumes_from_its_initial_model(workspace):
     source = """
         import os, torch, windlass.torch
@@ -235,6 +237,7 @@ def test_a_run_that_fails_before_its_first_checkpoint_resumes_from_its_initial_m
     assert "[1.0, -1.0]" in resumed.stdout
 
 
+@pytest.mark.slow
 def test_a_table_that_a_restarted_script_does_not_load_starts_from_the_initial_model(workspace):
     source = """
         import os, faults, torch, windlass, windlass.torch

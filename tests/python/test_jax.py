@@ -189,6 +189,7 @@ def test_a_loop_with_its_state_resumes_bitwise(workspace, undisturbed, fault):
     assert_identical(trial.result(), undisturbed)
 
 
+@slow
 def test_a_loop_without_its_parameters_starts_over(workspace, undisturbed):
     trial = restart_trial(workspace, "forgets")
     done = trial.kill_worker(FLAGS, step=18)

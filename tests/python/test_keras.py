@@ -157,8 +157,9 @@ model.fit(X, Y, verbose=0, callbacks=[windlass.keras.Share()])
     assert "its gradients were not averaged" in train(workspace, source, "--workers 1", code=5).stderr
 
 
+@slow
 @requires("torch")
-@pytest.mark.parametrize("omitted", [1, pytest.param(0, marks=slow), pytest.param(None, marks=slow)])
+@pytest.mark.parametrize("omitted", [1, 0, None])
 def test_a_fit_without_the_callback_warns(workspace, omitted):
     source = f"""
 model = mlp("sgd")
@@ -289,10 +290,9 @@ def undisturbed(tmp_path_factory):
 
 
 def restart_cases():
-    by_default = {("jax", "worker"), ("jax", "server"), ("jax", "sigterm")}
     for backend in "jax", "torch", "tensorflow":
         for fault in "worker", "server", "sigterm", "worker after an epoch":
-            marks = [requires(backend), *([] if (backend, fault) in by_default else [slow])]
+            marks = [requires(backend), *([] if (backend, fault) == ("jax", "worker") else [slow])]
             yield pytest.param(backend, fault, marks=marks)
 
 

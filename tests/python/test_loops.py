@@ -64,6 +64,7 @@ def test_training_in_a_loop_that_got_all_data_is_an_error(workspace):
     assert re.search("all of its data\nhint: .*join", run_unchanged(workspace, source, 5).stderr)
 
 
+@pytest.mark.slow
 def test_a_new_model_can_follow_an_abandoned_epoch_but_the_epoch_cannot_continue(workspace):
     source = """
 batches = iter(loader)
@@ -119,6 +120,7 @@ def test_a_loaders_generator_is_restored_although_other_loaders_have_come_and_go
     assert list(restarted) == expected
 
 
+@pytest.mark.slow
 def test_parameter_groups_added_in_skipped_epochs_are_restored(workspace):
     def result(done):
         return [float(word) for word in re.search("result (.*)", done.stdout)[1].split()]

@@ -106,6 +106,7 @@ def test_a_negative_variance_in_the_final_model_is_reported(workspace):
     assert "running_var is negative" in done.stderr
 
 
+@pytest.mark.slow
 @requires("torch")
 def test_integer_buffers_survive_the_restart_of_a_worker(workspace):
     workspace.train(batch_norm(is_killed=True), "--workers 1")
@@ -113,6 +114,7 @@ def test_integer_buffers_survive_the_restart_of_a_worker(workspace):
     assert_matches_pytorch(workspace.model())
 
 
+@pytest.mark.slow
 @requires("torch")
 def test_the_final_model_is_complete_if_rank_0_misses_the_end(workspace):
     restarts_too_late = """

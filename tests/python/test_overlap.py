@@ -124,6 +124,7 @@ def test_a_mean_arrives_during_the_backward_pass(workspace, flags, seconds, grad
     assert f"during the backward pass: {gradient}" in workspace.log(0)
 
 
+@pytest.mark.slow
 def test_an_unused_parameter_does_not_hold_back_the_others(workspace):
     loop = LOOP.replace("optimizer =", "last.unused = nn.Parameter(torch.ones(3))\noptimizer =")
     workspace.train(loop + WATCHED.format(seconds=30) + "assert last.unused.grad is None", "--workers 2")
@@ -138,6 +139,7 @@ def test_overlap_does_not_change_the_result(workspace, codec):
     assert first == second
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("hook", "message"),
     [

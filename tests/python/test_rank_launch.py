@@ -7,6 +7,7 @@ from workspace import requires
 pytest.importorskip("torch")
 
 
+@pytest.mark.slow
 def test_a_module_gets_all_gpus_once_it_opens_a_process_group(workspace):
     source = """
     import sys, windlass

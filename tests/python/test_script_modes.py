@@ -219,8 +219,8 @@ def assert_matches_fedavg(trial, workers, training=0, server_update=lambda name,
     [
         ("--mode async", "auto"),
         pytest.param("--mode async", "updates", marks=pytest.mark.slow),
-        ("--mode diloco --sync-every 5", "auto"),
-        ("--mode fedavg", "auto"),
+        pytest.param("--mode diloco --sync-every 5", "auto", marks=pytest.mark.slow),
+        pytest.param("--mode fedavg", "auto", marks=pytest.mark.slow),
         pytest.param("--mode ssp", "auto", marks=pytest.mark.slow),
         pytest.param("--mode fedbuff", "auto", marks=pytest.mark.slow),
     ],
@@ -246,7 +246,7 @@ def test_loading_clamping_and_restoring_weights_take_effect(workspace, flags, sh
     np.testing.assert_array_equal(workspace.model()["rising"], best)
 
 
-@pytest.mark.parametrize("refresh", ["load", "copy"])
+@pytest.mark.parametrize("refresh", ["load", pytest.param("copy", marks=pytest.mark.slow)])
 def test_fedavg_with_a_target_network_matches_one_process(workspace, refresh):
     trial = Trial(workspace, [*workspace.write(TARGET_NETWORK), refresh])
     trial.run("--workers 2 --mode fedavg")
@@ -281,6 +281,7 @@ def run_frozen(workspace, edit, flags, tolerance=0):
     return results
 
 
+@pytest.mark.slow
 def test_frozen_parameters_that_only_rank_0_loads_reach_every_worker(workspace):
     edit = "if (steps, windlass.rank()) == (0, 0): model.frozen.load_state_dict(pretrained)"
     run_frozen(workspace, edit, "--mode fedavg")
@@ -380,6 +381,7 @@ def test_edits_between_the_backward_passes_of_a_step_are_allowed(workspace):
     Trial(workspace, workspace.write(source)).run("--workers 2 --mode fedavg")
 
 
+@pytest.mark.slow
 def test_a_slow_worker_gets_the_result_of_a_training_before_the_next_one_replaces_it(workspace):
     delay = """
 import time, windlass

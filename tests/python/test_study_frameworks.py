@@ -11,7 +11,7 @@ from workspace import ROOT, requires
 
 FRAMEWORKS = [
     pytest.param("torch", "torch", marks=requires("torch")),
-    pytest.param("keras", "jax", marks=requires("keras", "jax")),
+    pytest.param("keras", "jax", marks=[requires("keras", "jax"), pytest.mark.slow]),
     pytest.param("keras", "torch", marks=[requires("keras", "torch"), pytest.mark.slow]),
     pytest.param("keras", "tensorflow", marks=[requires("keras", "tensorflow"), pytest.mark.slow]),
     pytest.param("jax", "jax", marks=requires("jax")),

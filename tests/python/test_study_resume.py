@@ -78,9 +78,9 @@ def uninterrupted_model(workspace):
     ("script", "rounds", "epochs"),
     [
         pytest.param(TORCH, 2, 4, id="torch-out-of-rounds", marks=requires("torch")),
-        pytest.param(TORCH, 3, 2, id="torch-out-of-epochs", marks=requires("torch")),
-        pytest.param(PLAIN_LOOP, 2, 4, id="plain-loop", marks=requires("torch")),
-        pytest.param(KERAS, 2, 4, id="keras", marks=requires("keras", "jax")),
+        pytest.param(TORCH, 3, 2, id="torch-out-of-epochs", marks=[requires("torch"), pytest.mark.slow]),
+        pytest.param(PLAIN_LOOP, 2, 4, id="plain-loop", marks=[requires("torch"), pytest.mark.slow]),
+        pytest.param(KERAS, 2, 4, id="keras", marks=[requires("keras", "jax"), pytest.mark.slow]),
         pytest.param(JAX, 2, 4, id="jax", marks=requires("jax")),
     ],
 )
@@ -97,7 +97,9 @@ def test_an_extended_study_matches_an_uninterrupted_one(study, script, rounds, e
 
 
 @requires("torch")
-@pytest.mark.parametrize(("rounds", "flags"), [(4, ""), (7, "--sync-every 2")])
+@pytest.mark.parametrize(
+    ("rounds", "flags"), [(4, ""), pytest.param(7, "--sync-every 2", marks=pytest.mark.slow)]
+)
 def test_a_site_that_fails_after_its_update_repeats_those_steps(study, rounds, flags):
     serve_script(study, TORCH, rounds, flags)
     study.join("s0", *SITE, 4, env={"FAIL_AFTER": "1"}).finish(5)
@@ -107,6 +109,7 @@ def test_a_site_that_fails_after_its_update_repeats_those_steps(study, rounds, f
     assert study.cohorts() == [[0]] * rounds
 
 
+@pytest.mark.slow
 @requires("torch")
 def test_a_worker_that_cannot_resume_at_the_end_of_an_epoch_starts_over(workspace):
     script = TORCH.replace("int(sys.argv[1])", "3").replace(
@@ -168,6 +171,7 @@ def test_a_restarted_combiner_reports_the_validation_of_its_open_round(study):
     assert [e["metrics"]["accuracy"] for e in study.events("validated")] == pytest.approx(pooled, abs=1e-6)
 
 
+@pytest.mark.slow
 @requires("torch")
 def test_a_site_that_rejoins_after_the_last_round_keeps_its_position(study):
     serve_script(study, TORCH, 2, "--quorum 1")

@@ -115,7 +115,7 @@ def diloco_reference(sync_every, lr, momentum):
     return torch.cat([parameter.flatten() for parameter in shared]).tolist()
 
 
-@pytest.mark.parametrize("variant", ["list", "scaled"])
+@pytest.mark.parametrize("variant", [pytest.param("list", marks=pytest.mark.slow), "scaled"])
 def test_accumulation_schedulers_scalers_and_masks_survive_a_restart(workspace, variant):
     workspace.run(
         *"windlass train --run-dir run --workers 1 --".split(), *workspace.write(RESTARTED), variant
@@ -123,6 +123,7 @@ def test_accumulation_schedulers_scalers_and_masks_survive_a_restart(workspace, 
     assert set(workspace.model()) == {"weight", "bias", "mask"}
 
 
+@pytest.mark.slow
 def test_a_snapshot_that_falls_due_during_accumulation_loses_no_gradient(workspace):
     due_after_batch_20 = (
         "import inspect\n"
