@@ -18,7 +18,7 @@ long_binaries=(elastic survive left_out torture replicas overlap federated codec
 # These have ignored tests that need root.
 privileged_binaries=(disks hosts)
 
-seeds=0..10000
+seeds=0..2000
 if "$all"; then
     seeds=0..300000
     # See tests/src/seeds.rs and tests/process/src/schedule.rs.
@@ -32,7 +32,8 @@ simulation_tests() {
     local simulation=(--profile simulation --locked -p windlass-common -p windlass-checkpoint -p windlass-ps-core
         -p windlass-worker-core -p windlass-report -p windlass-tests)
     # The mutation test builds the cores a second time. That the patches still apply is always checked.
-    local filter=(--skip every_broken_rule_is_noticed)
+    # A thousand simulated workers take a minute per mode, so only sync runs by default.
+    local filter=(--skip every_broken_rule_is_noticed --skip a_thousand_workers_take_asynchronous_steps)
     if "$all"; then filter=(); fi
     run_step "rust: cores and simulated clusters" \
         nice -n 19 cargo test "${simulation[@]}" --no-fail-fast -- ${filter[@]+"${filter[@]}"}

@@ -32,6 +32,11 @@ pub fn is_long() -> bool {
     std::env::var_os(TORTURE).is_some()
 }
 
+/// The first `usual` cases of a sweep, or all of them if [`is_long`].
+pub fn sweep<T>(usual: usize, cases: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
+    cases.into_iter().take(if is_long() { usize::MAX } else { usual })
+}
+
 /// The random numbers of one schedule.
 #[derive(Debug)]
 pub struct Draws(Rng);

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use flate2::read::GzDecoder;
-use windlass_process_tests::schedule::is_long;
+use windlass_process_tests::schedule::{is_long, sweep};
 use windlass_process_tests::{mnist, model, start, summary, text, train};
 
 const WITHIN: Duration = Duration::from_secs(120);
@@ -97,7 +97,7 @@ fn every_codec_trains_in_every_mode_and_with_every_model() {
 #[test]
 fn what_is_evaluated_midway_is_read_whatever_workers_are_sent() {
     let folder = tempfile::tempdir().unwrap();
-    for pull in PULLS {
+    for pull in sweep(2, PULLS.into_iter().rev()) {
         let flags = format!("--mode async --epochs 0.5 --evaluate-every 10000 --pull-codec {pull}");
         let summary = summary(&run(folder.path(), format!("evaluated-{pull}"), &flags));
         let evaluations = summary["evaluations"].as_array().unwrap();
@@ -111,16 +111,17 @@ fn what_is_evaluated_midway_is_read_whatever_workers_are_sent() {
 #[test]
 fn the_same_bits_on_one_two_and_five_shards() {
     let folder = tempfile::tempdir().unwrap();
-    for (mode, push, pull) in [
+    let cases = [
         ("sync", "int4", "int4"),
+        ("fedavg", "sign", "int8"),
+        ("sync", "topk:1%", "topk:2%"),
         ("sync", "bf16", "int8"),
         ("sync", "int8", "bf16"),
         ("sync", "int8-stochastic", "f16"),
         ("sync", "topk:1%", "f32"),
-        ("fedavg", "sign", "int8"),
-        ("sync", "topk:1%", "topk:2%"),
         ("fedavg", "f32", "topk:20%"),
-    ] {
+    ];
+    for (mode, push, pull) in sweep(3, cases) {
         let found = ["--servers 1", "--servers 2", "--servers 1 --shards-per-server 5"].map(|cluster| {
             let flags = format!(
                 "--mode {mode} --workers 2 {cluster} --push-codec {push} --pull-codec {pull} {}",

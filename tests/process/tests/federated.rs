@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::Value;
+use windlass_process_tests::schedule::sweep;
 use windlass_process_tests::{NO_TIMEOUTS, child, events, model, pushes, send, summary, train};
 
 const WITHIN: Duration = Duration::from_secs(120);
@@ -57,14 +58,14 @@ fn values(run: &Path) -> BTreeMap<String, Vec<f32>> {
 #[test]
 fn the_result_does_not_depend_on_workers_servers_or_hosting() {
     let folder = tempfile::tempdir().unwrap();
-    let runs = [(1, 1, "balanced"), (2, 2, "balanced"), (4, 3, "balanced"), (2, 3, "fixed"), (4, 1, "fixed")];
+    let runs = [(1, 1, "balanced"), (4, 3, "balanced"), (2, 3, "fixed"), (2, 2, "balanced"), (4, 1, "fixed")];
     let run = |name: &str, arguments: &str| {
         let run = folder.path().join(name);
         train(&run, arguments).end(WITHIN).well();
         run
     };
     let mut first = None;
-    for (workers, servers, hosting) in runs {
+    for (workers, servers, hosting) in sweep(3, runs) {
         let name = format!("{workers}-{servers}-{hosting}");
         let spread = format!("{SPREAD} --workers {workers} --servers {servers} --hosting {hosting}");
         let run = run(&name, &spread);

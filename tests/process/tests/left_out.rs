@@ -5,6 +5,7 @@ use windlass_process_tests::kills::{
     FEDAVG, SYNC, WITHIN, copy_folder, kill_all, killed_again_and_again, restored, resume, same,
     since_restored, went_on,
 };
+use windlass_process_tests::schedule::sweep;
 use windlass_process_tests::{child, in_time, lines, model, reach, send, train};
 
 /// What a codec leaves out of pushes is in checkpoints: in sync with each of those that leave something out
@@ -12,11 +13,12 @@ use windlass_process_tests::{child, in_time, lines, model, reach, send, train};
 #[test]
 fn runs_with_codecs_that_leave_something_out_end_in_the_same_bytes() {
     let roles = ["server-0", "server-1", "worker-0", "worker-1"];
-    for (mode, codec, killed) in [
-        (SYNC, "int8", ("40steps", 2, 1870)),
+    let cases = [
         (SYNC, "topk:1%", ("40steps", 2, 1870)),
+        (SYNC, "int8", ("40steps", 2, 1870)),
         (FEDAVG, "sign", ("4steps", 2, 480)),
-    ] {
+    ];
+    for (mode, codec, killed) in sweep(1, cases) {
         let folder = tempfile::tempdir().unwrap();
         let whole = folder.path().join("whole");
         let flags = format!("{mode} --push-codec {codec}");
@@ -64,7 +66,7 @@ fn what_workers_were_sent_in_patches_is_restored_on_any_number_of_servers() {
     let running = train(&run, &format!("{flags} --checkpoint-every 100steps"));
     in_time(&run, "a checkpoint", || lines(&run).iter().any(|l| l["event"] == "checkpoint").then_some(()));
     kill_all(running, &["server-0", "server-1", "worker-0", "worker-1"]);
-    for servers in ["1", "2", "5"] {
+    for servers in sweep(1, ["5", "1", "2"]) {
         let copy = folder.path().join(format!("on-{servers}"));
         copy_folder(&run, &copy);
         resume(&copy, &format!("--servers {servers}")).end(WITHIN).well();

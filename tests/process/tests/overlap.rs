@@ -10,7 +10,7 @@ use std::time::Duration;
 use windlass_process_tests::by_hand::{ByHand, Finished};
 use windlass_process_tests::model;
 use windlass_process_tests::relay::Faults;
-use windlass_process_tests::schedule::is_long;
+use windlass_process_tests::schedule::{is_long, sweep};
 
 /// Ten steps.
 const SYNC: &str = "--mode sync --model 2nn --epochs 0.02 --seed 11 --step-time const:100ms";
@@ -47,14 +47,15 @@ fn equal_with_and_without(servers: u32, flags: &str) {
 
 #[test]
 fn sync_ends_in_the_same_bytes_with_overlap_and_without() {
-    for (servers, codecs) in [
+    let cases = [
         (1, ""),
+        (2, "--push-codec int8-stochastic --pull-codec f16"),
         (2, "--push-codec bf16 --pull-codec bf16"),
         (1, "--push-codec int8 --pull-codec int8"),
-        (2, "--push-codec int8-stochastic --pull-codec f16"),
         (1, "--push-codec topk:1%"),
         (2, "--push-codec bf16 --pull-codec topk:2%"),
-    ] {
+    ];
+    for (servers, codecs) in sweep(2, cases) {
         let flags = format!("{SYNC} {codecs}");
         equal_with_and_without(servers, &flags);
         if is_long() {
@@ -73,7 +74,7 @@ fn so_does_a_convolutional_network() {
 #[test]
 fn so_it_does_over_a_network_that_breaks_in_the_middle() {
     let cases = [(2, "--push-codec int8"), (1, ""), (2, "--pull-codec topk:20%")];
-    for (servers, codecs) in cases.into_iter().take(if is_long() { cases.len() } else { 1 }) {
+    for (servers, codecs) in sweep(1, cases) {
         let flags = format!("{SYNC} {codecs}");
         let faults = Faults::none(Duration::from_millis(2));
         let mut broken =

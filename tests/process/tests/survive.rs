@@ -9,6 +9,7 @@ use windlass_process_tests::kills::{
     since_restored,
 };
 use windlass_process_tests::ledger::Ledger;
+use windlass_process_tests::schedule::sweep;
 use windlass_process_tests::{
     child, count_of, count_of_pushes, in_time, lines, log, model, program, reach, send, since, start,
     summary, text, train,
@@ -115,7 +116,7 @@ fn a_checkpoint_of_two_servers_restores_on_others_and_a_damaged_one_is_passed_ov
         (lines(&run).iter().filter(|l| l["event"] == "checkpoint").count() >= 3).then_some(())
     });
     kill_all(running, &["server-0", "server-1", "worker-0", "worker-1"]);
-    for servers in ["1", "3", "5"] {
+    for servers in sweep(2, ["1", "3", "5"]) {
         let copy = folder.path().join(format!("on-{servers}"));
         copy_folder(&run, &copy);
         resume(&copy, &format!("--servers {servers}")).end(WITHIN).well();
