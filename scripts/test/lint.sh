@@ -5,7 +5,9 @@ lint_rust() {
     step "lint: rustfmt" cargo fmt --all --check
     # The release profile shares its build scripts and macros with the tests.
     step "lint: Clippy" cargo clippy --release --locked --workspace --all-targets --keep-going -- -D warnings
-    step "lint: rustdoc" env RUSTDOCFLAGS="-D warnings" cargo doc --release --locked --workspace --no-deps --keep-going
+    if "$all"; then
+        step "lint: rustdoc" env RUSTDOCFLAGS="-D warnings" cargo doc --release --locked --workspace --no-deps --keep-going
+    fi
 }
 
 lint_python_and_shell() {

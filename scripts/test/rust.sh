@@ -14,7 +14,7 @@ everything=("${release[@]}" "${products[@]}" -p windlass-process-tests -p windla
 # These test binaries of tests/process run alone, because they measure waiting times, push order or buffer reuse.
 timing_binaries=(allocation emulation memory staleness)
 # The others run three at a time, and these start first because they take longest.
-long_binaries=(elastic survive left_out torture replicas overlap federated codecs compare breaks)
+long_binaries=(elastic survive left_out replicas overlap federated codecs compare breaks)
 # These have ignored tests that need root.
 privileged_binaries=(disks hosts)
 
@@ -32,8 +32,8 @@ simulation_tests() {
     local simulation=(--profile simulation --locked -p windlass-common -p windlass-checkpoint -p windlass-ps-core
         -p windlass-worker-core -p windlass-report -p windlass-tests)
     # The mutation test builds the cores a second time. That the patches still apply is always checked.
-    # A thousand simulated workers take a minute per mode, so only sync runs by default.
-    local filter=(--skip every_broken_rule_is_noticed --skip a_thousand_workers_take_asynchronous_steps)
+    # A thousand simulated workers take a minute per mode.
+    local filter=(--skip every_broken_rule_is_noticed --skip a_thousand_workers_take)
     if "$all"; then filter=(); fi
     run_step "rust: cores and simulated clusters" \
         nice -n 19 cargo test "${simulation[@]}" --no-fail-fast -- ${filter[@]+"${filter[@]}"}
@@ -67,6 +67,8 @@ process_tests() {
         [ -e "$file" ] || continue
         name="${file#tests/*/tests/}"
         name="${name%%[./]*}"
+        # This sweeps over random schedules of the faults that the other binaries test one by one.
+        if [ "$name" = torture ] && ! "$all"; then continue; fi
         [[ " ${timing_binaries[*]} ${long_binaries[*]} ${privileged_binaries[*]} " == *" $name "* ]] || binaries+=("$name")
     done
     # shellcheck disable=SC2016 # The inner shell splits the item, which is its last argument, into words.

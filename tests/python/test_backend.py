@@ -68,6 +68,7 @@ def test_a_script_can_ask_for_the_backend_without_the_module_runner(workspace):
     assert "requires the launcher" in workspace.run(*workspace.write(source), code=1).stderr
 
 
+@pytest.mark.slow
 def test_calls_overlap_with_the_script_and_with_other_groups(workspace):
     source = """
     dist.init_process_group("nccl")
@@ -132,6 +133,7 @@ def test_what_is_not_supported_raises_by_name_and_leaves_the_group_usable(worksp
             assert name in error
 
 
+@pytest.mark.slow
 def test_mismatched_calls_name_the_ranks(workspace):
     source = """
     dist.init_process_group()
@@ -181,6 +183,7 @@ def test_an_exited_rank_is_named(workspace, call, end):
     assert "rank 1 has left the run" in done.stderr
 
 
+@pytest.mark.slow
 def test_timeouts_name_the_missing_rank(workspace):
     source = """
     dist.init_process_group()

@@ -251,15 +251,14 @@ def train(batches):
 """
 
 
+@slow
 @pytest.mark.parametrize(
     ("mode", "between", "expected"),
     [
         ("fedavg", "", 28),
-        pytest.param("async", "time.sleep(rank)", 56, marks=slow),
-        pytest.param(
-            "fedavg", "rank or model.load_state_dict({'weight': torch.tensor([[100.0]])})", 114, marks=slow
-        ),
-        pytest.param("fedavg", "model.weight.data.fill_(100)", 114, marks=slow),
+        ("async", "time.sleep(rank)", 56),
+        ("fedavg", "rank or model.load_state_dict({'weight': torch.tensor([[100.0]])})", 114),
+        ("fedavg", "model.weight.data.fill_(100)", 114),
     ],
     ids=["fedavg", "async", "loaded", "overwritten"],
 )

@@ -107,9 +107,10 @@ def test_unchanged_scripts_match_one_process(workspace, workers):
     check_handwritten(workspace, "unchanged", list(cases(unchanged)), workers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("workers", "seeds"),
-    [(2, range(1000, 1012)), pytest.param(3, range(1012, 1024), marks=pytest.mark.slow)],
+    [(2, range(1000, 1012)), (3, range(1012, 1024))],
     ids=["2", "3"],
 )
 def test_random_combinations_match_one_process(workspace, capsys, workers, seeds):

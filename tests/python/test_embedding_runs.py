@@ -125,7 +125,8 @@ def test_one_worker_matches_the_script_without_the_launcher(workspace):
     assert_identical(launched.result(), alone.result())
 
 
-@pytest.mark.parametrize("share", ["average", slow("gradients")])
+@pytest.mark.slow
+@pytest.mark.parametrize("share", ["average", "gradients"])
 def test_a_killed_worker_changes_nothing_on_five_shards(workspace, undisturbed, share):
     trial = trial_of(workspace, SHARE=share)
     trial.kill_worker(f"{FLAGS} --servers 1 --shards-per-server 5", step=18)
@@ -164,11 +165,12 @@ def test_a_run_resumes_on_another_number_of_servers(workspace, undisturbed):
     assert_identical(trial.result(), undisturbed())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "restart_step"),
     [
-        slow(PLAIN_LOOP, 0),
-        slow(f"{SETUP}{LOAD_OWN}{JOIN}{SAVE_OWN}", 8),
+        (PLAIN_LOOP, 0),
+        (f"{SETUP}{LOAD_OWN}{JOIN}{SAVE_OWN}", 8),
         (f"{SETUP}{JOIN}{LOAD_OWN}{SAVE_OWN}", 8),
     ],
     ids=["starts over", "loads before join", "loads after join"],

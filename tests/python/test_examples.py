@@ -33,10 +33,10 @@ def readme_command(name):
 
 
 def documented_commands():
-    """Every command in a docstring. By default, only those that the README also lists are run."""
+    """Every command in a docstring. Those that need a framework are slow, except one for PyTorch."""
     for name, (_, libraries) in EXAMPLES.items():
         for index, command in enumerate(commands(name)):
-            is_default = command == readme_command(name) or not libraries
+            is_default = command == readme_command("pytorch") or not libraries
             marks = [requires(*libraries), *([] if is_default else [pytest.mark.slow])]
             yield pytest.param(command, marks=marks, id=f"{name}-{index}")
 

@@ -57,7 +57,7 @@ def assert_close(found, expected, tolerance, what=""):
 
 
 @pytest.mark.parametrize("workers", [2, pytest.param(3, marks=slow)])
-@pytest.mark.parametrize("backend", [JAX, TORCH, TENSORFLOW])
+@pytest.mark.parametrize("backend", [SLOW_JAX, TORCH, TENSORFLOW])
 def test_sync_matches_one_process_with_the_joined_batches(workspace, backend, workers, subtests):
     script = Path(__file__).with_name("keras_cases.py")
     command = ["windlass", "train", "--run-dir", "run", "--workers", workers, "--", sys.executable, script]
@@ -94,6 +94,7 @@ if windlass.rank() == 0:
 """
 
 
+@slow
 @pytest.mark.parametrize("backend", [TORCH, SLOW_JAX, TENSORFLOW])
 def test_fedavg_matches_a_plain_implementation(workspace, backend):
     train(workspace, FEDAVG, "--workers 2 --mode fedavg", backend)
@@ -124,12 +125,13 @@ save("second", model.get_weights())
 """
 
 
+@slow
 @requires("torch", "safetensors")
 @pytest.mark.parametrize(
     "mode",
     [
         "async",
-        *(pytest.param(mode, marks=slow) for mode in ["sync", "fedavg", "diloco --sync-every 2"]),
+        *(mode for mode in ["sync", "fedavg", "diloco --sync-every 2"]),
     ],
 )
 def test_callbacks_load_weights_and_only_rank_0_writes_files(workspace, mode):
@@ -142,6 +144,7 @@ def test_callbacks_load_weights_and_only_rank_0_writes_files(workspace, mode):
         assert [(workspace.path / name.format(rank)).exists() for rank in (0, 1)] == [True, False]
 
 
+@slow
 @requires("torch")
 def test_a_step_that_bypasses_the_optimizer_is_an_error(workspace):
     source = """
@@ -172,7 +175,8 @@ for training in range(2):
     assert warnings == (omitted is not None)
 
 
-@pytest.mark.parametrize("mode", ["sync", pytest.param("async", marks=slow)])
+@slow
+@pytest.mark.parametrize("mode", ["sync", "async"])
 @pytest.mark.parametrize("backend", [JAX, TENSORFLOW])
 def test_divergence_fails_the_run(workspace, backend, mode):
     source = """
@@ -214,6 +218,7 @@ save("predictions", [model.predict(X, verbose=0)])
     assert_identical(load(workspace, "predictions-0"), load(workspace, "predictions-1"))
 
 
+@slow
 @requires("jax")
 def test_an_unsupported_version_is_named(workspace):
     source = """

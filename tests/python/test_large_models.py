@@ -103,6 +103,7 @@ def test_a_script_that_never_finishes_loading_meets_the_stall_timeout(workspace)
     assert "worker 1 did not load its data within 8 s" in done.stderr
 
 
+@pytest.mark.slow
 @requires("torch")
 @pytest.mark.parametrize("mode", ["sync", "diloco"])
 def test_parameters_may_be_misaligned_as_those_mapped_from_a_file_are(workspace, mode):

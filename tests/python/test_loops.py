@@ -89,6 +89,7 @@ def test_a_schedule_over_the_unpartitioned_loader_is_an_error(workspace, is_unch
     assert re.search("CosineAnnealingLR .* 12 batches of all workers.*\nhint: ", done.stderr)
 
 
+@pytest.mark.slow
 def test_a_loop_that_does_not_train_gets_all_data_or_a_warning(workspace):
     source = """
 with torch.no_grad():

@@ -93,6 +93,7 @@ files.write_atomically = write
     assert_matches_pytorch(workspace.model())
 
 
+@pytest.mark.slow
 @requires("torch")
 def test_sparse_pushes_send_running_statistics_in_full(workspace):
     workspace.train(batch_norm(), "--workers 2 --push-codec topk:1%")

@@ -131,7 +131,8 @@ def test_an_unused_parameter_does_not_hold_back_the_others(workspace):
     assert "during the backward pass: 6.0" in workspace.log(0)
 
 
-@pytest.mark.parametrize("codec", ["int8", pytest.param("topk:0.01", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("codec", ["int8", "topk:0.01"])
 def test_overlap_does_not_change_the_result(workspace, codec):
     for run, flag in ("run", ""), ("later", "--no-overlap"):
         workspace.train(LOOP + STEP, f"--workers 2 --push-codec {codec} {flag}", run=run)

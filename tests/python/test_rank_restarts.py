@@ -92,12 +92,13 @@ def test_all_ranks_continue_from_the_script_s_checkpoint(workspace, victim):
     assert_matches_one_process(workspace)
 
 
+@slow
 @pytest.mark.parametrize(
     "flags",
     [
         "--mode diloco --sync-every 2",
-        pytest.param("--mode async", marks=slow),
-        pytest.param("--mode fedavg --sync-every 2 --servers 2", marks=slow),
+        "--mode async",
+        "--mode fedavg --sync-every 2 --servers 2",
     ],
 )
 def test_outside_sync_the_servers_take_the_weights_of_the_script_s_checkpoint(workspace, flags):
@@ -135,7 +136,8 @@ def test_a_stopped_run_resumes(workspace, flags, stop):
     assert "has already finished" in workspace.run(*resume, code=2).stderr
 
 
-@pytest.mark.parametrize("flags", ["--mode sync", pytest.param("--mode diloco --sync-every 2", marks=slow)])
+@slow
+@pytest.mark.parametrize("flags", ["--mode sync", "--mode diloco --sync-every 2"])
 def test_join_restarts_the_ranks_on_all_nodes(workspace, flags):
     command = f"windlass join run --host 127.0.0.1 --workers 2 {flags} --".split()
     command += [ranks.PYTHON, "-m", "windlass", prepare(workspace)]

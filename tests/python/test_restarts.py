@@ -148,6 +148,7 @@ def test_a_killed_worker_changes_nothing(workspace, undisturbed, rank):
     assert_identical(workspace.model(), undisturbed.workspace.model("undisturbed"))
 
 
+@pytest.mark.slow
 def test_a_killed_server_changes_nothing(workspace, undisturbed):
     trial = trial_of(workspace, EPOCHS)
     trial.kill_server(FLAGS, step=FAULT_STEP)
@@ -210,6 +211,7 @@ for epoch in windlass.epochs(5):
     assert sorted(seen) == [(epoch, row) for epoch in range(5) for row in range(80)]
 
 
+@pytest.mark.slow
 def test_a_loop_over_steps_continues_at_the_checkpoint(workspace, undisturbed):
     trial = trial_of(workspace, STEPS)
     trial.kill_worker(FLAGS, step=FAULT_STEP)
@@ -217,6 +219,7 @@ def test_a_loop_over_steps_continues_at_the_checkpoint(workspace, undisturbed):
     assert_same_model(trial, undisturbed)
 
 
+@pytest.mark.slow
 def test_a_plain_loop_skips_what_is_done(workspace, undisturbed):
     trial = trial_of(workspace, plain_loop())
     done = trial.kill_worker(FLAGS, step=FAULT_STEP)

@@ -246,7 +246,8 @@ def test_loading_clamping_and_restoring_weights_take_effect(workspace, flags, sh
     np.testing.assert_array_equal(workspace.model()["rising"], best)
 
 
-@pytest.mark.parametrize("refresh", ["load", pytest.param("copy", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("refresh", ["load", "copy"])
 def test_fedavg_with_a_target_network_matches_one_process(workspace, refresh):
     trial = Trial(workspace, [*workspace.write(TARGET_NETWORK), refresh])
     trial.run("--workers 2 --mode fedavg")
@@ -394,6 +395,7 @@ Board.wait_while = lambda *_: time.sleep(2 * windlass.rank())
     np.testing.assert_array_equal(trial.result(1)["first.rising"], trial.result(0)["first.rising"])
 
 
+@pytest.mark.slow
 def test_fedavg_matches_one_process_in_each_of_two_trainings(workspace):
     trial = run_federated(workspace, 2, trainings=2)
     assert [len(rows) for rows in partitions(trial, 2)] == [60, 60]
@@ -480,7 +482,8 @@ def test_replicas_that_drift_apart_are_an_error(workspace, after_step):
     assert "windlass.mean" in error_of(workspace, loop(after_step), "--workers 2")
 
 
-@pytest.mark.parametrize("first_step", [0, pytest.param(70, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("first_step", [0, 70])
 def test_restoring_the_best_weights_does_not_hide_drift(workspace, first_step):
     source = f"""{IMPORTS}
 torch.manual_seed(0)

@@ -50,6 +50,7 @@ def test_sites_match_one_process_and_a_late_one_gets_the_same_model(study, monke
     assert all("warning" not in site.output for site in sites[:3])
 
 
+@pytest.mark.slow
 @requires("torch")
 def test_a_pytorch_site_with_epochs_left_ends_with_a_model_file_that_loads(study):
     from safetensors.torch import load_file

@@ -96,10 +96,9 @@ def test_an_extended_study_matches_an_uninterrupted_one(study, script, rounds, e
     assert script == PLAIN_LOOP or re.findall(r"epoch (\d):", site.output) == ["2", "3"]
 
 
+@pytest.mark.slow
 @requires("torch")
-@pytest.mark.parametrize(
-    ("rounds", "flags"), [(4, ""), pytest.param(7, "--sync-every 2", marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize(("rounds", "flags"), [(4, ""), (7, "--sync-every 2")])
 def test_a_site_that_fails_after_its_update_repeats_those_steps(study, rounds, flags):
     serve_script(study, TORCH, rounds, flags)
     study.join("s0", *SITE, 4, env={"FAIL_AFTER": "1"}).finish(5)

@@ -115,7 +115,8 @@ def diloco_reference(sync_every, lr, momentum):
     return torch.cat([parameter.flatten() for parameter in shared]).tolist()
 
 
-@pytest.mark.parametrize("variant", [pytest.param("list", marks=pytest.mark.slow), "scaled"])
+@pytest.mark.slow
+@pytest.mark.parametrize("variant", ["list", "scaled"])
 def test_accumulation_schedulers_scalers_and_masks_survive_a_restart(workspace, variant):
     workspace.run(
         *"windlass train --run-dir run --workers 1 --".split(), *workspace.write(RESTARTED), variant
@@ -246,6 +247,7 @@ def test_changes_that_the_servers_would_miss_are_rejected(workspace, parts, mess
     assert re.search(f"{re.escape(message)}.*\nhint: ", stderr)
 
 
+@pytest.mark.slow
 def test_killing_a_worker_does_not_change_the_result_of_the_servers_optimizer(workspace):
     parts = {
         "optimizer": "Adam(model.parameters(), lr=0.01)",

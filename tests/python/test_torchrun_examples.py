@@ -61,10 +61,10 @@ def test_the_weights_are_those_of_torchrun(workspace, name):
 
 
 def other_modes():
-    """By default, each example that trains outside sync does so once."""
+    """By default, only the Lightning example trains outside sync."""
     for name, (libraries, _) in EXAMPLES.items():
         for index, flags in enumerate(documented_flags(name)[1:]):
-            marks = [requires(*libraries), *([pytest.mark.slow] if index or name == "ddp" else [])]
+            marks = [requires(*libraries), *([pytest.mark.slow] if index or name != "lightning" else [])]
             yield pytest.param(name, flags, marks=marks, id=f"{name}-{flags.split()[3]}")
 
 
