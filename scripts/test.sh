@@ -3,11 +3,11 @@
 #
 # Usage: scripts/test.sh [lint|rust|python|clusters]... [--all]
 #
-#   lint       rustfmt, Clippy, Ruff, mypy and ShellCheck
+#   lint       rustfmt, Clippy, rustdoc, Ruff, mypy and ShellCheck
 #   rust       unit tests, simulated clusters, and tests with real processes
 #   python     pytest against the installed wheel: the API, the examples, the docs and the scripts
 #   clusters   the Slurm, Kubernetes and tuning examples in network namespaces (needs root)
-#   --all      adds rustdoc, mutation tests, S3, Ray, and many more seeds and fault schedules (takes hours)
+#   --all      adds mutation tests, S3, Ray, and many more seeds and fault schedules (takes hours)
 #
 # Without a part, all four run. A failing step does not stop the others, and a table at the end lists every result.
 # Python packages are installed under target/. As root, missing system packages are installed with apt-get.
@@ -63,5 +63,5 @@ if selected rust; then
     await simulation_tests
     if "$all"; then step "rust: checkpoints on S3" scripts/test-s3.sh; fi
 fi
-"$all" || printf '\nRustdoc, mutation tests, S3, Ray and the long sweeps run only with --all.\n'
+"$all" || printf '\nMutation tests, S3, Ray and the long sweeps run only with --all.\n'
 summarize

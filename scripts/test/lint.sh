@@ -5,9 +5,7 @@ lint_rust() {
     step "lint: rustfmt" cargo fmt --all --check
     # The release profile shares its build scripts and macros with the tests.
     step "lint: Clippy" cargo clippy --release --locked --workspace --all-targets --keep-going -- -D warnings
-    if "$all"; then
-        step "lint: rustdoc" env RUSTDOCFLAGS="-D warnings" cargo doc --release --locked --workspace --no-deps --keep-going
-    fi
+    step "lint: rustdoc" env RUSTDOCFLAGS="-D warnings" cargo doc --release --locked --workspace --no-deps --keep-going
 }
 
 lint_python_and_shell() {

@@ -125,13 +125,12 @@ save("second", model.get_weights())
 """
 
 
-@slow
 @requires("torch", "safetensors")
 @pytest.mark.parametrize(
     "mode",
     [
         "async",
-        *(mode for mode in ["sync", "fedavg", "diloco --sync-every 2"]),
+        *(pytest.param(mode, marks=slow) for mode in ["sync", "fedavg", "diloco --sync-every 2"]),
     ],
 )
 def test_callbacks_load_weights_and_only_rank_0_writes_files(workspace, mode):

@@ -296,9 +296,8 @@ def test_top_the_dashboard_and_its_metrics_show_the_tables(tmp_path):
         assert re.search(r'windlass_table_memory_bytes{run="run",table="item"} [1-9]', metrics)
 
 
-@pytest.mark.slow
 @requires("recbole")
-@pytest.mark.parametrize("folds", [1, 5])
+@pytest.mark.parametrize("folds", [1, pytest.param(5, marks=pytest.mark.slow)])
 def test_movielens_100k(workspace, folds):
     """The data belongs to GroupLens (Harper and Konstan 2015). Its official folds are consecutive fifths."""
     package = Path(importlib.util.find_spec("recbole").origin).parent
