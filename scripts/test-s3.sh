@@ -66,11 +66,11 @@ PYTHON
 echo "== Conformance tests against $AWS_ENDPOINT"
 bucket create windlass-tests
 WINDLASS_TEST_S3=s3://windlass-tests/checkpoints \
-    cargo test --locked -p windlass-checkpoint --features object-store --test checkpoint -- --include-ignored "$@"
+    cargo test --locked -p windlass-checkpoint --features object-store --test it -- --include-ignored "$@"
 
 echo "== A run continues while its bucket is missing, and saves checkpoints again when it is back"
-[ -n "${WINDLASS_BIN:-}" ] || cargo build --release --locked --bins -p windlass --features object-store
-windlass="${WINDLASS_BIN:-${CARGO_TARGET_DIR:-target}/release}/windlass"
+[ -n "${WINDLASS_BIN:-}" ] || cargo build --locked --bins -p windlass --features object-store
+windlass="${WINDLASS_BIN:-${CARGO_TARGET_DIR:-target}/debug}/windlass"
 run="$scratch/run"
 
 fail() {

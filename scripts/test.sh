@@ -1,16 +1,24 @@
 #!/usr/bin/env bash
 # Runs the linters and the tests.
 #
-# Usage: scripts/test.sh [lint|rust|python|clusters]... [--all]
+# Usage: scripts/test.sh [--ci | --all] [--skip-quick] [PART]...
 #
-#   lint       rustfmt, Clippy, rustdoc, Ruff, mypy and ShellCheck
-#   rust       unit tests, simulated clusters, and tests with real processes
-#   python     pytest against the installed wheel: the API, the examples, the docs and the scripts
-#   clusters   the Slurm, Kubernetes and tuning examples in network namespaces (needs root)
-#   --all      adds mutation tests, S3, Ray, and many more seeds and fault schedules (takes hours)
+# Without a flag, it runs the quick tier, which needs no root.
+#   --ci           adds all other linters, the fault and framework tests, the examples and the mutations
+#   --all          adds the wide sweeps, and tests a release build in fresh interpreters (takes hours)
+#   --skip-quick   with --ci, omits the quick tier
 #
-# Without a part, all four run. A failing step does not stop the others, and a table at the end lists every result.
-# Python packages are installed under target/. As root, missing system packages are installed with apt-get.
+# Without a part, all parts of the tier run.
+#   lint           rustfmt and Ruff; with --ci also Clippy, rustdoc, mypy and ShellCheck
+#   rust           unit tests, simulated clusters, and tests with real processes
+#   hunt           the simulator's search for failures: 200 seeds, 2,000 with --ci, 300,000 with --all
+#   python         pytest against the installed wheel: the API, the examples, the docs and the scripts
+#   mutations      (--ci) breaks one rule of the cores at a time, which a test must notice
+#   clusters       (--ci) the Slurm, Kubernetes and tuning examples in network namespaces; with --all also Ray
+#   s3             (--all) checkpoints on a local S3 server
+#
+# A failing step does not stop the others. The run ends with the slowest tests, and the result and time of each step.
+# Everything is built and installed under target/, but not in target/release.
 # Exit codes: 0 no step failed; 1 a step failed, or was skipped while CI is set; 2 usage; 130 interrupted.
 
 # There is no `set -e` here, because the run continues after a failure. Each step runs with it.
@@ -22,21 +30,43 @@ if [ -n "$(trap -p INT)" ] && env --default-signal=INT true 2>/dev/null; then
 fi
 cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit
 
-all=false
+usage_error() {
+    echo "error: $1" >&2
+    echo "hint: see scripts/test.sh --help" >&2
+    exit 2
+}
+
+# Which tiers run.
+quick=true ci=false all=false
 parts=""
 for argument in "$@"; do
     case "$argument" in
-        lint | rust | python | clusters) parts="$parts $argument" ;;
-        --all) all=true ;;
+        --ci) ci=true ;;
+        --all) ci=true all=true ;;
+        --skip-quick) quick=false ;;
         -h | --help) sed -n '2,/^$/s/^# \{0,1\}//p' scripts/test.sh; exit 0 ;;
-        *)
-            echo "error: unknown argument \`$argument\`" >&2
-            echo "hint: scripts/test.sh [lint|rust|python|clusters]... [--all]" >&2
-            exit 2
-            ;;
+        *) parts="$parts $argument" ;;
     esac
 done
-selected() { [[ "${parts:- lint rust python clusters} " == *" $1 "* ]]; }
+quick_parts="lint rust hunt python" ci_parts="mutations clusters" all_parts="s3"
+contains() { [[ " $1 " == *" $2 "* ]]; }
+for part in $parts; do
+    contains "$quick_parts $ci_parts $all_parts" "$part" || usage_error "unknown argument \`$part\`"
+    if contains "$ci_parts" "$part" && ! "$ci"; then usage_error "\`$part\` requires --ci or --all"; fi
+    if contains "$all_parts" "$part" && ! "$all"; then usage_error "\`$part\` requires --all"; fi
+done
+if ! "$quick" && { "$all" || ! "$ci"; }; then usage_error "--skip-quick applies only to --ci"; fi
+if [ -z "$parts" ]; then
+    parts="$quick_parts"
+    if "$ci"; then parts="$parts $ci_parts"; fi
+    if "$all"; then parts="$parts $all_parts"; fi
+fi
+
+# selected PART...: succeeds if any of these parts runs.
+selected() {
+    local part
+    for part in "$@"; do contains "$parts" "$part" && return; done
+}
 
 mkdir -p "${CARGO_TARGET_DIR:-target}" || exit
 target="$(cd "${CARGO_TARGET_DIR:-target}" && pwd)"
@@ -47,21 +77,15 @@ source scripts/test/rust.sh
 source scripts/test/python.sh
 source scripts/test/clusters.sh
 
-# The parts are interleaved so that downloads and the simulation overlap with builds and with tests that mostly wait.
 require_toolchain
 background install_dependencies
-if selected rust; then background simulation_tests; fi
-if selected rust || selected python || selected clusters; then step "build: programs" build_programs; fi
-if selected lint; then lint_rust; fi
+build
+background low_priority_steps
 if selected rust; then rust_tests; fi
 await install_dependencies
 if selected lint; then lint_python_and_shell; fi
 if selected python; then python_tests; fi
 if selected clusters; then cluster_tests; fi
-if selected rust; then
-    timing_tests
-    await simulation_tests
-    if "$all"; then step "rust: checkpoints on S3" scripts/test-s3.sh; fi
-fi
-"$all" || printf '\nMutation tests, S3, Ray and the long sweeps run only with --all.\n'
+if selected s3; then s3_tests; fi
+await low_priority_steps
 summarize

@@ -56,9 +56,9 @@ trap 'exit 130' INT TERM HUP
 run_test() {
     local manifest=(--manifest-path "$root/Cargo.toml" --release --locked --quiet)
     case "$1" in
-        virtual) cargo test "${manifest[@]}" -p windlass-transport --test virtual_time -- --nocapture ;;
-        kills) cargo test "${manifest[@]}" -p windlass-process-tests --test torture -- --nocapture ;;
-        relay) cargo test "${manifest[@]}" -p windlass-process-tests --test relay -- --nocapture --ignored ;;
+        virtual) cargo test "${manifest[@]}" -p windlass-transport --test it -- --nocapture virtual_time:: ;;
+        kills) cargo test "${manifest[@]}" -p windlass-process-tests --test it -- --nocapture torture:: ;;
+        relay) cargo test "${manifest[@]}" -p windlass-process-tests --test it -- --nocapture relay::slow:: ;;
     esac
 }
 

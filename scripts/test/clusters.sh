@@ -15,7 +15,7 @@ cluster_tests() {
         skip "clusters: all tests" "needs root on Linux, Slurm, MUNGE and iproute2"
         return
     fi
-    needs "clusters: all tests" "build: programs" "setup: target/clusters" || return 0
+    needs "clusters: all tests" "$programs_step" "setup: target/clusters" || return 0
     step "clusters: build and install the wheel" install_wheel clusters
     needs "clusters: all tests" "clusters: build and install the wheel" || return 0
     step "clusters: Slurm, Kubernetes and Optuna" on_clusters 300 "slurm.py preemption" on_kubernetes.py "tuning.py optuna"

@@ -2,21 +2,24 @@
 # shellcheck shell=bash
 
 lint_rust() {
-    step "lint: rustfmt" cargo fmt --all --check
-    # The release profile shares its build scripts and macros with the tests.
-    step "lint: Clippy" cargo clippy --release --locked --workspace --all-targets --keep-going -- -D warnings
-    step "lint: rustdoc" env RUSTDOCFLAGS="-D warnings" cargo doc --release --locked --workspace --no-deps --keep-going
+    if "$quick"; then run_step "lint: rustfmt" cargo fmt --all --check; fi
+    "$ci" || return 0
+    run_step "lint: Clippy" nice -n 19 cargo clippy "${workspace[@]}" --all-targets --keep-going -- -D warnings
+    RUSTDOCFLAGS="-D warnings" run_step "lint: rustdoc" nice -n 19 cargo doc "${workspace[@]}" --no-deps --keep-going
 }
 
 lint_python_and_shell() {
-    if needs "lint: Ruff and mypy" "setup: target/python"; then
-        step "lint: Ruff" "$target/python/bin/ruff" check
-        step "lint: Ruff format" "$target/python/bin/ruff" format --check
-        step "lint: mypy" "$target/python/bin/mypy" --cache-dir "$target/mypy"
+    if needs "lint: Python" "setup: target/python"; then
+        if "$quick"; then
+            step "lint: Ruff" "$target/python/bin/ruff" check
+            step "lint: Ruff format" "$target/python/bin/ruff" format --check
+        fi
+        if "$ci"; then step "lint: mypy" "$target/python/bin/mypy" --cache-dir "$target/mypy"; fi
     fi
+    "$ci" || return 0
     if has shellcheck; then
         step "lint: ShellCheck" shellcheck --external-sources --check-sourced --source-path=SCRIPTDIR \
-            .ci/run scripts/*.sh tests/clusters/*.sh benches/peers/*.sh examples/slurm/*.sbatch
+            .ci/* scripts/*.sh tests/clusters/*.sh benches/peers/*.sh examples/slurm/*.sbatch
     else
         skip "lint: ShellCheck" "needs shellcheck"
     fi

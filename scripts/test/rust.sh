@@ -1,83 +1,86 @@
-# The `rust` part of scripts/test.sh, and the build that the other parts share.
+# The builds of scripts/test.sh, and its parts `rust`, `hunt`, `mutations` and `s3`.
 # shellcheck shell=bash
 
-# Turning off link-time optimization makes the build five times as fast.
-export CARGO_PROFILE_RELEASE_LTO=off
+# Incremental compilation makes a first build slower.
+export CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}"
+# Every command selects the whole workspace. Another selection would enable other features of the dependencies, and
+# cargo would rebuild most of them.
+workspace=(--workspace --locked)
 
-# Every release build selects the same packages. Another selection would enable other features of the dependencies,
-# and cargo would rebuild most of them.
-release=(--config tests/process/lines.toml --release --locked)
-products=(-p windlass-study -p windlass-transport -p windlass-process -p windlass-ps -p windlass-models -p windlass-worker -p windlass
-    -p windlass-python)
-everything=("${release[@]}" "${products[@]}" -p windlass-process-tests -p windlass-released)
-
-# These test binaries of tests/process run alone, because they measure waiting times, push order or buffer reuse.
-timing_binaries=(allocation emulation memory staleness)
-# The others run three at a time, and these start first because they take longest.
-long_binaries=(elastic survive left_out replicas overlap federated codecs compare breaks)
-# These have ignored tests that need root.
-privileged_binaries=(disks hosts)
-
-seeds=0..2000
+# The programs under test, and the step that builds them.
+export WINDLASS_BIN="$target/debug"
+programs_step="build: workspace"
 if "$all"; then
-    seeds=0..300000
+    WINDLASS_BIN="$target/optimized/release" programs_step="build: release"
     # See tests/src/seeds.rs and tests/process/src/schedule.rs.
     export WINDLASS_SEED_TIMES=10 WINDLASS_TORTURE=20
 fi
 
-build_programs() { cargo build "${everything[@]}" --lib --bins --examples; }
-
-# Runs at the lowest priority, on the CPU time that the other tests leave while they wait.
-simulation_tests() {
-    local simulation=(--profile simulation --locked -p windlass-common -p windlass-checkpoint -p windlass-ps-core
-        -p windlass-worker-core -p windlass-report -p windlass-tests)
-    # The mutation test builds the cores a second time. That the patches still apply is always checked.
-    # A thousand simulated workers take a minute per mode.
-    local filter=(--skip every_broken_rule_is_noticed --skip a_thousand_workers_take)
-    if "$all"; then filter=(); fi
-    run_step "rust: cores and simulated clusters" \
-        nice -n 19 cargo test "${simulation[@]}" --no-fail-fast -- ${filter[@]+"${filter[@]}"}
-    run_step "rust: hunt --seeds $seeds" nice -n 19 "$target/simulation/hunt" --seeds "$seeds"
+build() {
+    local targets=(--lib --bins --examples)
+    if "$all" && selected rust python clusters s3; then
+        step "build: release" cargo build "${workspace[@]}" "${targets[@]}" --release --target-dir "$target/optimized" \
+            --exclude windlass-benches --features windlass/object-store
+    fi
+    if selected rust; then targets+=(--tests); fi
+    if selected rust hunt mutations || { ! "$all" && selected python clusters; }; then
+        step "build: workspace" cargo build "${workspace[@]}" "${targets[@]}"
+    fi
 }
 
+# run_rust_tests FILTER...: runs the tests that these arguments of `cargo test --` select.
+run_rust_tests() {
+    local log="$scratch/nextest.log" code=0
+    if has cargo-nextest; then
+        cargo nextest run "${workspace[@]}" --color never --test-threads "$parallel_tests" -- "$@" 2>&1 | tee "$log" || code=$?
+        sed -nE 's/^ *(PASS|FAIL|LEAK) \[ *([0-9.]+)s\] (\([^)]*\) )?/\2 /p' "$log" | record_test_times
+    else
+        cargo test "${workspace[@]}" --tests --no-fail-fast -- --test-threads "$parallel_tests" --skip ci::timing:: "$@" || code=$?
+        if [ "$1" = ci:: ]; then
+            cargo test "${workspace[@]}" --tests --no-fail-fast -- --test-threads 1 ci::timing:: || code=$?
+        fi
+    fi
+    return "$code"
+}
+
+# A test's tier is given by its path: a module named `slow`, else a module named `ci`, else the quick tier.
 rust_tests() {
-    needs "rust: unit, integration and process tests" "build: programs" || return 0
-    step "rust: unit tests" cargo test "${everything[@]}" --no-fail-fast --lib --bins
-    step "rust: integration tests" cargo test "${release[@]}" "${products[@]}" --no-fail-fast --test '*'
-    step "rust: doctests" cargo test "${everything[@]}" --no-fail-fast --doc
-    step "rust: process tests" process_tests
+    local ci_filter=(ci:: --skip slow::)
+    needs "rust: all tests" "build: workspace" "$programs_step" || return 0
+    if "$quick"; then step "rust: quick tier" run_rust_tests --skip ci:: --skip slow::; fi
+    if "$ci"; then
+        if can_create_hosts; then
+            ci_filter+=(--include-ignored)
+        else
+            skip "rust: several hosts, and a full disk" "needs root on Linux, and iproute2"
+        fi
+        step "rust: ci tier" run_rust_tests "${ci_filter[@]}"
+    fi
+    if "$all"; then step "rust: slow tier" run_rust_tests slow::; fi
 }
 
-process_tests() {
-    local file name binaries=()
-    # An item is a binary's name, followed by any arguments for cargo.
-    if unshare --mount sh -c 'mount -t tmpfs none /tmp' 2>/dev/null; then
-        binaries+=("disks -- --include-ignored")
-    else
-        binaries+=(disks)
-        skip "rust: process test of a full disk" "needs root on Linux"
-    fi
-    binaries+=("${long_binaries[@]}")
-    if can_create_hosts; then
-        binaries+=("hosts -- --include-ignored")
-    else
-        skip "rust: process tests on several hosts" "needs root on Linux, and iproute2"
-    fi
-    for file in tests/{process,released}/tests/{*.rs,*/main.rs}; do
-        [ -e "$file" ] || continue
-        name="${file#tests/*/tests/}"
-        name="${name%%[./]*}"
-        # This sweeps over random schedules of the faults that the other binaries test one by one.
-        if [ "$name" = torture ] && ! "$all"; then continue; fi
-        [[ " ${timing_binaries[*]} ${long_binaries[*]} ${privileged_binaries[*]} " == *" $name "* ]] || binaries+=("$name")
-    done
-    # shellcheck disable=SC2016 # The inner shell splits the item, which is its last argument, into words.
-    in_parallel "rust: process test" "$BASH" -c 'exec cargo test "${@:1:$#-1}" --test ${!#}' bash "${everything[@]}" \
-        -- "${binaries[@]}"
+hunt() {
+    local first=0 end=200
+    "$quick" || first="$end"
+    if "$ci"; then end=2000; fi
+    if "$all"; then end=300000; fi
+    needs "hunt: seeds $first..$end" "build: workspace" || return 0
+    # This is never the release build, which lacks the cores' assertions.
+    run_step "hunt: seeds $first..$end" nice -n 19 "$target/debug/hunt" --seeds "$first..$end"
 }
 
-timing_tests() {
-    needs "rust: process tests that measure time" "build: programs" || return 0
-    step "rust: process tests that measure time" \
-        cargo test "${everything[@]}" --no-fail-fast "${timing_binaries[@]/#/--test=}"
+mutation_tests() {
+    needs "mutations: all patches" "build: workspace" || return 0
+    run_step "mutations: all patches" nice -n 19 cargo test "${workspace[@]}" --test mutations -- --ignored --nocapture
+}
+
+s3_tests() {
+    if needs "s3: checkpoints" "$programs_step"; then step "s3: checkpoints" scripts/test-s3.sh; fi
+}
+
+# These steps only compute. At the lowest priority, they use the CPU time that the other tests leave while they wait.
+low_priority_steps() {
+    if selected hunt; then hunt; fi
+    if selected mutations; then mutation_tests; fi
+    if selected lint; then lint_rust; fi
 }

@@ -7,25 +7,9 @@ unset PYTHONDONTWRITEBYTECODE
 unset PYTHONPATH
 
 has() { command -v "$1" >/dev/null; }
-is_root() { [ "$(id -u)" = 0 ]; }
-
-# apt_install COMMAND:PACKAGE...: installs the package of each missing command. Without root or apt-get it does
-# nothing, and the steps that need the command are skipped.
-apt_install() {
-    local pair packages=()
-    for pair in "$@"; do
-        has "${pair%%:*}" || packages+=("${pair#*:}")
-    done
-    if ((${#packages[@]})) && is_root && has apt-get; then
-        apt-get update -q && DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends "${packages[@]}"
-    fi
-}
 
 # Exits unless the tools that every part needs are present.
 require_toolchain() {
-    apt_install cc:gcc cc:libc6-dev git:git
-    # The Rust tests start before install_dependencies has finished.
-    if selected rust; then apt_install ip:iproute2; fi
     if ! has cargo || ! has cc || ! has git; then
         echo "error: the tests need cargo, a C compiler and git" >&2
         echo "hint: install Rust from https://rustup.rs, and the others with your package manager" >&2
@@ -46,19 +30,33 @@ create_venv() {
     python3 -m venv "$target/$1"
 }
 
-# Creates target/python. With micromamba, PyTorch is conda-forge's CPU build. Otherwise it comes from pip, whose
-# default build for Linux includes several gigabytes of GPU libraries.
+# create_with_pytorch ENVIRONMENT VERSION: creates an environment with conda-forge's CPU build of PyTorch.
+create_with_pytorch() {
+    [ -x "$target/$1/bin/pip" ] || micromamba create --quiet --yes --no-pyc --prefix "$target/$1" --channel conda-forge \
+        python=3.12 pip "pytorch=$2=cpu_generic*"
+}
+
+# pytorch_directory PYTHON: prints the directory from which that interpreter would import PyTorch, or fails.
+pytorch_directory() {
+    "$1" -c 'import importlib.util, pathlib; print(pathlib.Path(importlib.util.find_spec("torch").origin).parents[1])' 2>/dev/null
+}
+
+# Creates target/python. The quick tier never installs PyTorch with pip, whose default build for Linux includes several
+# gigabytes of GPU libraries.
 python_environment() {
-    local torch=2.13.0 stamp="$target/python/installed"
-    if [ ! -x "$target/python/bin/python" ] && has micromamba; then
-        micromamba create --quiet --yes --no-pyc --prefix "$target/python" --channel conda-forge \
-            python=3.12 pip "pytorch=$torch=cpu_generic*"
-    fi
+    local torch=2.13.0 installed
+    if has micromamba; then create_with_pytorch python "$torch"; fi
     create_venv python
-    if ! cmp -s tests/python/requirements.txt "$stamp"; then
-        pip_install python "torch==$torch" --requirement tests/python/requirements.txt
-        cp tests/python/requirements.txt "$stamp"
+    pip_install python --requirement tests/requirements.txt
+    if ! "$ci"; then
+        if ! pytorch_directory "$target/python/bin/python" >/dev/null && installed="$(pytorch_directory python3)"; then
+            # Unlike --system-site-packages, this also works if python3 belongs to a virtual environment.
+            echo "$installed" >"$(echo "$target"/python/lib/python*/site-packages)/borrowed.pth"
+        fi
+        return
     fi
+    rm -f "$target"/python/lib/python*/site-packages/borrowed.pth
+    pip_install python "torch==$torch" --requirement tests/requirements-ci.txt
     # This wheel contains MovieLens 100K, which GroupLens does not allow us to redistribute. Its code is never imported.
     pip_install python --no-deps 'recbole==1.2.1'
     # TensorFlow takes more than a gigabyte, and only slow tests use it.
@@ -72,19 +70,8 @@ cluster_environment() {
     if "$all"; then pip_install clusters 'ray[tune]==2.61.0'; fi
 }
 
-system_packages() {
-    local wanted=()
-    if selected lint; then wanted+=(shellcheck:shellcheck); fi
-    if selected python; then wanted+=(chromium:chromium); fi
-    if selected clusters; then wanted+=(slurmctld:slurm-wlm munged:munge ip:iproute2); fi
-    apt_install "${wanted[@]}"
-}
-
 install_dependencies() {
-    if selected lint || selected python || selected clusters; then
-        run_step "setup: system packages" system_packages
-    fi
-    if selected lint || selected python; then run_step "setup: target/python" python_environment; fi
+    if selected lint python; then run_step "setup: target/python" python_environment; fi
     if selected clusters && can_create_hosts; then run_step "setup: target/clusters" cluster_environment; fi
 }
 

@@ -4,6 +4,10 @@
 # Holds the results, one per line, and the output of background jobs.
 scratch="$(mktemp -d "${TMPDIR:-/tmp}/windlass-test.XXXXXX")" || exit
 : >"$scratch/results"
+: >"$scratch/test-times"
+# Many tests wait for other processes, so more of them run than there are cores. Each may need a gigabyte of memory.
+parallel_tests=$(($(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN) + 2))
+((parallel_tests <= 8)) || parallel_tests=8
 
 clean_up() {
     local job
@@ -15,6 +19,9 @@ trap 'exit 130' INT TERM HUP
 
 # record RESULT NAME DETAIL
 record() { printf '%s\t%s\t%s\n' "$1" "$2" "$3" >>"$scratch/results"; }
+
+# Reads lines of the form "SECONDS TEST".
+record_test_times() { cat >>"$scratch/test-times"; }
 
 # skip NAME REASON
 skip() { record skipped "$1" "$2"; }
@@ -97,12 +104,18 @@ in_parallel() {
 
 count() { grep -c "^$1" "$scratch/results"; }
 
-# Prints the table of results, with failures last, and exits.
+# Prints the slowest tests and the results of all steps, and exits. The slowest steps come first, and failures last.
 summarize() {
     local result
+    if [ -s "$scratch/test-times" ]; then
+        printf '\n== Slowest tests\n'
+        LC_ALL=C sort -rn "$scratch/test-times" | uniq | awk 'NR <= 20 { seconds = $1; $1 = ""; printf "%6.1f s %s\n", seconds, $0 }'
+    fi
+    if selected rust && ! has cargo-nextest; then printf '\nInstall cargo-nextest to see the times of the Rust tests.\n'; fi
     printf '\n== Summary (%s s)\n' "$SECONDS"
     for result in passed skipped FAILED; do
-        awk -F '\t' -v result="$result" '$1 == result { printf "%-8s %-44s %s\n", $1, $2, $3 }' "$scratch/results"
+        sort -s -t $'\t' -k 3,3rn "$scratch/results" |
+            awk -F '\t' -v result="$result" '$1 == result { printf "%-8s %-44s %s\n", $1, $2, $3 }'
     done
     printf '\n%s passed, %s skipped, %s failed\n' "$(count passed)" "$(count skipped)" "$(count FAILED)"
     [ "$(count FAILED)" = 0 ] || exit 1

@@ -8,6 +8,9 @@ import signal
 import subprocess
 
 import manual
+import pytest
+
+pytestmark = pytest.mark.ci
 
 
 def run(script, directory):

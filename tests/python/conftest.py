@@ -1,11 +1,6 @@
-"""Options and fixtures shared by the tests, which run against the installed package and `windlass` on PATH.
-
-pytest tests/python          # the default suite
-pytest tests/python --all    # also the tests marked `slow`
-"""
+"""Fixtures shared by the tests of the Python package."""
 
 import os
-import shutil
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,6 +9,7 @@ import pytest
 
 pytest.register_assert_rewrite("studies", "workspace")
 
+import interpreters  # noqa: E402
 from studies import Study  # noqa: E402
 from workspace import Workspace  # noqa: E402, because assertions are rewritten on import
 
@@ -29,25 +25,11 @@ for number in (signal.SIGINT, signal.SIGHUP):
         signal.signal(number, lambda *_: None)
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--all", action="store_true", help="also run the tests marked `slow`")
-
-
-def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line(
-        "markers", "slow: a wide sweep or an expensive corner case, which runs only with --all"
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    interpreters.may_fork = not (
+        item.config.getoption("--all") or item.get_closest_marker("fresh_interpreter")
     )
-    if shutil.which("windlass") is None:
-        raise pytest.UsageError("`windlass` is not on PATH\nhint: install the package with `pip install .`")
-    if not config.getoption("--all"):
-        paths = [str(Path(__file__).parent / "fast_startup"), os.environ.get("PYTHONPATH")]
-        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if not config.getoption("--all"):
-        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("slow")])
-        items[:] = [item for item in items if not item.get_closest_marker("slow")]
 
 
 @pytest.fixture

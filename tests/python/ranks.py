@@ -1,11 +1,10 @@
 """Starts scripts that open a process group, under Windlass or under torchrun."""
 
-import os
 import sys
 import textwrap
 
-# Set this to another interpreter to test another version of PyTorch. It must be able to import Windlass.
-PYTHON = os.environ.get("WINDLASS_TEST_PYTHON", sys.executable)
+from interpreters import torch_python
+
 ENVIRONMENT = {
     "GLOO_SOCKET_IFNAME": "lo" if sys.platform == "linux" else "lo0",
     "HF_HUB_OFFLINE": "1",
@@ -56,7 +55,7 @@ def start(workspace, flags, *script, env=None):
         "run",
         *flags.split(),
         "--",
-        PYTHON,
+        torch_python(),
         "-m",
         "windlass",
         *script,
@@ -75,9 +74,8 @@ def torchrun(workspace, ranks, *script):
         f"--nproc-per-node {ranks} --rdzv-backend c10d --rdzv-endpoint 127.0.0.1:0 --local-addr 127.0.0.1"
     )
     runner = workspace.write(PRELUDE + _RUN_WITHOUT_SHUTDOWN, "runner.py")[1]
-    return workspace.run(
-        PYTHON, "-m", "torch.distributed.run", *options.split(), runner, *script, env=ENVIRONMENT
-    )
+    command = [torch_python(), "-m", "torch.distributed.run", *options.split(), runner, *script]
+    return workspace.run(*command, env=ENVIRONMENT)
 
 
 def records(workspace, ranks=2):

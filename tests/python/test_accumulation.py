@@ -4,6 +4,8 @@ import pytest
 from faults import IMPORT_PATH
 from workspace import requires
 
+pytestmark = pytest.mark.ci
+
 slow = pytest.mark.slow
 
 # Both scripts train once under Windlass and once without. A step takes 4 batches and an epoch has 10, so the

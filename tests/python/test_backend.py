@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 import ranks
 
+pytestmark = pytest.mark.ci
+
 torch = pytest.importorskip("torch")
 
 SEED = int(os.environ.get("WINDLASS_TEST_SEED", "0"))
@@ -44,6 +46,7 @@ def test_collectives_agree_with_gloo(workspace, size, flags, repetitions):
                 )
 
 
+@pytest.mark.fresh_interpreter
 def test_the_variables_are_those_of_torchrun(workspace):
     script = ranks.write(workspace, "dist.init_process_group('gloo'); record(**os.environ); dist.barrier()")
     ranks.torchrun(workspace, 2, script)

@@ -8,6 +8,8 @@ import pytest
 from watching import WIDTHS, layout_problems, open_browser
 from workspace import ROOT, requires
 
+pytestmark = pytest.mark.ci
+
 FEDERATED = """
 import numpy as np, windlass
 def fit(parameters, config):

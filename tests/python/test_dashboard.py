@@ -15,6 +15,8 @@ import pytest
 from watching import TABS, WIDTHS, Dashboard, children, layout_problems
 from workspace import ROOT, TIMEOUT, requires, until
 
+pytestmark = pytest.mark.ci
+
 MARKUP = '<script>alert("x")\\ \'\n<b>'
 MARKUP_PATH = f"runs/{urllib.parse.quote(MARKUP, safe='')}"
 EXAMPLES_BY_CLIENT = {MARKUP: 60, "north": 120, "south": 180}

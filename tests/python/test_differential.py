@@ -6,15 +6,17 @@ WINDLASS_TEST_SEED=7000 pytest tests/python/test_differential.py --all -k genera
 """
 
 import os
-import sys
 
 import pytest
 from faults import IMPORT_PATH
+from interpreters import torch_python
 
 torch = pytest.importorskip("torch")
 
 from differential import generated, joined, runner, unchanged  # noqa: E402, because they import PyTorch
 from differential.problem import cases  # noqa: E402
+
+pytestmark = pytest.mark.ci
 
 FIRST_SEED = int(os.environ.get("WINDLASS_TEST_SEED", "0"))
 TOLERANCE = 1e-4
@@ -22,7 +24,7 @@ TOLERANCE = 1e-4
 
 def launch(workspace, suite, names, workers, flags=""):
     """Runs the cases in as few launches as possible. Returns the error of each case that ended a launch."""
-    interpreter = [sys.executable, "-m", "windlass"] if suite == "unchanged" else [sys.executable]
+    interpreter = [torch_python(), "-m", "windlass"] if suite == "unchanged" else [torch_python()]
     errors = {}
     while names:
         launcher = f"windlass train --workers {workers} --run-dir run-{len(errors)} {flags} --".split()

@@ -1,9 +1,8 @@
 """Embedding tables on the servers: equality with one process, faults, exports and unsupported settings."""
 
-import sys
-
 import pytest
 from faults import Trial, assert_identical
+from interpreters import torch_python
 from workspace import Workspace, can_create_namespaces
 
 torch = pytest.importorskip("torch")
@@ -12,6 +11,8 @@ import table_cases  # noqa: E402
 from safetensors.numpy import load_file, save_file  # noqa: E402
 
 import windlass.torch  # noqa: E402
+
+pytestmark = pytest.mark.ci
 
 # Rows are admitted, expire and are evicted all the time. Each shard's part of `wide` takes several blocks.
 SETUP = """
@@ -109,7 +110,7 @@ def assert_exported(file, state_dict):
     ],
 )
 def test_two_workers_match_pytorch_in_one_process(workspace, name, share):
-    command = ["--", sys.executable, table_cases.__file__, name, share]
+    command = ["--", torch_python(), table_cases.__file__, name, share]
     result = workspace.run("windlass", "train", "--run-dir", "run", "--workers", 2, "--servers", 2, *command)
     assert "warning:" not in result.stderr
     model = table_cases.Model(windlass.torch)

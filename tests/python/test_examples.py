@@ -33,11 +33,11 @@ def readme_command(name):
 
 
 def documented_commands():
-    """Every command in a docstring. Those that need a framework are slow, except one for PyTorch."""
+    """Every command in a docstring. CI runs each example's first command, and the one in the README."""
     for name, (_, libraries) in EXAMPLES.items():
         for index, command in enumerate(commands(name)):
-            is_default = command == readme_command("pytorch") or not libraries
-            marks = [requires(*libraries), *([] if is_default else [pytest.mark.slow])]
+            is_main = index == 0 or command == readme_command(name) or not libraries
+            marks = [requires(*libraries), pytest.mark.ci if is_main else pytest.mark.slow]
             yield pytest.param(command, marks=marks, id=f"{name}-{index}")
 
 

@@ -16,6 +16,8 @@ from workspace import requires, until
 
 import windlass
 
+pytestmark = pytest.mark.ci
+
 needs_flower = requires("flwr")
 CLIENTS = 4
 

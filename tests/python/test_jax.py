@@ -8,7 +8,7 @@ import pytest
 from faults import IMPORT_PATH, Trial, assert_identical
 from workspace import Workspace, requires
 
-pytestmark = requires("jax", "optax")
+pytestmark = [pytest.mark.ci, requires("jax", "optax")]
 
 slow = pytest.mark.slow
 

@@ -9,7 +9,7 @@ import pytest
 from faults import Trial, assert_identical
 from workspace import Workspace, requires
 
-pytestmark = requires("keras")
+pytestmark = [pytest.mark.ci, requires("keras")]
 
 slow = pytest.mark.slow
 JAX = pytest.param("jax", marks=requires("jax"))

@@ -10,6 +10,8 @@ import numpy as np
 import pytest
 from workspace import TIMEOUT, requires
 
+pytestmark = pytest.mark.ci
+
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 
 # Loads for longer than the timeouts of the run. Worker 1 is killed once, and then loads again.
@@ -123,6 +125,7 @@ def test_parameters_may_be_misaligned_as_those_mapped_from_a_file_are(workspace,
 
 
 @on_linux
+@pytest.mark.fresh_interpreter
 @requires("torch")
 @pytest.mark.parametrize(("share", "of_worker", "of_servers"), [("average", 4.4, 4.9), ("gradients", 3.6, 9)])
 def test_memory_is_a_few_copies_of_the_model(workspace, share, of_worker, of_servers):

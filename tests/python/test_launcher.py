@@ -8,6 +8,8 @@ import sys
 import pytest
 from workspace import requires
 
+pytestmark = pytest.mark.ci
+
 # Adds STEP to its parameters 20 times, and appends a line to the file `starts` whenever it is started.
 SCRIPT = """
 import time, numpy as np, windlass

@@ -6,7 +6,7 @@ import sys
 import pytest
 from workspace import requires
 
-pytestmark = requires("torch")
+pytestmark = [pytest.mark.ci, requires("torch")]
 
 SETUP = """
 import os, sys, time, torch, windlass, windlass.torch

@@ -6,6 +6,8 @@ import numpy as np
 import pytest
 from workspace import requires
 
+pytestmark = pytest.mark.ci
+
 SEVENS = """
 import numpy as np, sys, windlass
 run = windlass.join({"w": np.full(4, 7.0)})

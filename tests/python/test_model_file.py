@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from workspace import ROOT, Workspace, requires
 
-pytestmark = requires("safetensors")
+pytestmark = [pytest.mark.ci, requires("safetensors")]
 
 EXAMPLES = 1000
 LIBRARIES = ["numpy", "torch", "keras"]

@@ -9,6 +9,8 @@ import signal
 import pytest
 from workspace import requires, until
 
+pytestmark = pytest.mark.ci
+
 # Each process under test locks a file. The lock is released when the process dies, even if it is not reaped.
 PRELUDE = """
 import ctypes, fcntl, os, signal, subprocess, sys, time
@@ -78,6 +80,7 @@ def test_a_shell_wrapper_and_its_other_commands_are_killed(workspace, survivors)
     kill_launcher(workspace, survivors, ["sh", "-c", f"{other} & {script} </dev/null; {other}"], 2)
 
 
+@pytest.mark.fresh_interpreter
 @requires("torch")
 def test_dataloader_workers_are_killed(workspace, survivors):
     source = """

@@ -3,6 +3,8 @@
 import numpy as np
 import pytest
 
+pytestmark = pytest.mark.ci
+
 # The outer optimizer only averages, so each step adds 1.5. The first launch trains until it is terminated.
 SCRIPT = """
 import pathlib, time, numpy as np, windlass

@@ -4,6 +4,8 @@ import pytest
 import ranks
 from workspace import requires
 
+pytestmark = pytest.mark.ci
+
 pytest.importorskip("torch")
 
 

@@ -7,11 +7,15 @@ import sys
 
 import pytest
 import ranks
+from interpreters import torch_python
 from watching import Dashboard, children, is_running
 from workspace import until
 
 torch = pytest.importorskip("torch")
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="finds child processes in /proc")
+pytestmark = [
+    pytest.mark.ci,
+    pytest.mark.skipif(sys.platform != "linux", reason="finds child processes in /proc"),
+]
 slow = pytest.mark.slow
 
 # It saves a checkpoint every 4 steps. While the file `pause` exists, rank 1 waits in step 10.
@@ -128,7 +132,7 @@ def test_a_stopped_run_resumes(workspace, flags, stop):
     launcher.send_signal(stop)
     launcher.finish(code=None)
     until(lambda: not any(map(is_running, processes)))
-    resume = ["windlass", "train", "--resume", "run", "--", ranks.PYTHON, "-m", "windlass", "script.py"]
+    resume = ["windlass", "train", "--resume", "run", "--", torch_python(), "-m", "windlass", "script.py"]
     workspace.run(*resume)
     assert starts(workspace) == [["0 0", "8 0"]] * 2
     if "diloco" not in flags:
@@ -140,7 +144,7 @@ def test_a_stopped_run_resumes(workspace, flags, stop):
 @pytest.mark.parametrize("flags", ["--mode sync", "--mode diloco --sync-every 2"])
 def test_join_restarts_the_ranks_on_all_nodes(workspace, flags):
     command = f"windlass join run --host 127.0.0.1 --workers 2 {flags} --".split()
-    command += [ranks.PYTHON, "-m", "windlass", prepare(workspace)]
+    command += [torch_python(), "-m", "windlass", prepare(workspace)]
     nodes = [workspace.start(*command, env={"WINDLASS_RANK": rank}) for rank in "01"]
     nodes[1].until((workspace.path / "paused").exists)
     kill_rank_1(workspace)
@@ -157,7 +161,7 @@ def test_join_restarts_the_ranks_on_all_nodes(workspace, flags):
 def test_top_and_the_dashboard_show_the_run(tmp_path, flags, steps):
     with Dashboard(tmp_path) as dashboard:
         launcher = dashboard.start_run(
-            "run", f"--workers 2 {flags}", ranks.PYTHON, "-m", "windlass", prepare(dashboard)
+            "run", f"--workers 2 {flags}", torch_python(), "-m", "windlass", prepare(dashboard)
         )
         launcher.until((tmp_path / "paused").exists)
 

@@ -13,6 +13,8 @@ from ratings import ITEMS, NOISE, TRAIN, USERS, Export, generate, train, write
 from watching import Dashboard
 from workspace import Workspace, requires
 
+pytestmark = pytest.mark.ci
+
 TRAINING, TEST = generate()
 FILES = "--data train.csv --test-data test.csv"
 

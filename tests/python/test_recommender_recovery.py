@@ -8,6 +8,8 @@ from ratings import TRAIN, Export, generate, train, write
 from watching import children
 from workspace import Workspace
 
+pytestmark = pytest.mark.ci
+
 # Many users have a single rating, so rows are created throughout the first epoch.
 ROWS = [(user + 100 * (n % 40), item, rating) for n, (user, item, rating) in enumerate(generate()[0])]
 FLAGS = "--data ratings.csv --workers 2 --batch-size 8 --epochs 2"

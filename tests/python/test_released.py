@@ -67,6 +67,7 @@ def assert_same_model(run_dir):
 
 @needs("torch", "keras", "jax")
 @pytest.mark.parametrize("release", sorted(path.parent.name for path in RELEASED.glob("*/python")))
+@pytest.mark.ci
 def test_public_names_and_parameters_still_exist(release, tmp_path):
     directory = RELEASED / release / "python"
     found = run([sys.executable, directory / "signatures.py"], tmp_path).splitlines()
@@ -75,6 +76,7 @@ def test_public_names_and_parameters_still_exist(release, tmp_path):
 
 
 @needs("sklearn", "safetensors")
+@pytest.mark.ci
 def test_csv_run_resumes_to_the_same_model(scripts):
     from sklearn.datasets import load_wine
 
@@ -94,6 +96,7 @@ def test_sync_script_resumes_to_the_same_model(scripts):
 
 
 @needs("torch")
+@pytest.mark.ci
 def test_diloco_script_resumes_and_learns(scripts):
     summary, output = resume(scripts / "diloco", *SCRIPT)
     assert summary["steps"] == 60

@@ -12,6 +12,8 @@ import blobs
 import pytest
 from workspace import ROOT, can_create_namespaces
 
+pytestmark = pytest.mark.ci
+
 MODES = {
     "sync": "--mode sync",
     "async": "--mode async",

@@ -8,7 +8,7 @@ import pytest
 from faults import Trial, assert_identical
 from workspace import Workspace, requires, until
 
-pytestmark = requires("torch")
+pytestmark = [pytest.mark.ci, requires("torch")]
 
 # On two workers, an epoch has 10 steps. The script draws from every global random generator.
 SETUP = """

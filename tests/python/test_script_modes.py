@@ -11,6 +11,8 @@ torch = pytest.importorskip("torch")
 
 from differential.problem import dataset, network, sgd, train  # noqa: E402, because it imports PyTorch
 
+pytestmark = pytest.mark.ci
+
 IMPORTS = """
 import copy, faults, torch, windlass, windlass.torch
 from differential.problem import adam, batches, dataset, loss, network, sgd, train, validation_loss

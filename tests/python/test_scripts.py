@@ -117,6 +117,7 @@ def test_training_continues_if_the_evaluator_fails(workspace):
     assert "name 'undefined' is not defined" in done.stderr
 
 
+@pytest.mark.ci
 def test_timed_local_steps_do_not_wait_for_a_dead_worker(workspace):
     # Worker 1 is slower, gets killed, and stays away until worker 0 has completed two more rounds.
     script = """
@@ -201,6 +202,7 @@ def test_flags_that_conflict_with_the_script_are_rejected(workspace):
     assert "--lr" in stderr and "script" in stderr
 
 
+@pytest.mark.ci
 def test_a_script_can_keep_running_after_training(workspace):
     late = "time.sleep(7); print('late', flush=True); sys.exit(windlass.rank())"
     done = workspace.train(least_squares() + late, "--workers 2", code=5)

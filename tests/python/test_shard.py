@@ -59,6 +59,7 @@ def test_pandas_objects_ignore_their_index():
     np.testing.assert_equal((features.to_numpy(), labels.to_numpy()), (X[ROWS], Y[ROWS]))
 
 
+@pytest.mark.ci
 @requires("scipy")
 @pytest.mark.parametrize("kind", ["csr_matrix", "coo_matrix", "csc_array"])
 def test_sparse_matrices_keep_their_format(kind):

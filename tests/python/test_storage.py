@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from workspace import Workspace
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="uses LD_PRELOAD and /proc")
+pytestmark = [pytest.mark.ci, pytest.mark.skipif(sys.platform != "linux", reason="uses LD_PRELOAD and /proc")]
 
 # Delays a server the first few times that it opens a file whose path contains SLOW_PATH.
 SLOW_OPEN = """

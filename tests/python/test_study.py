@@ -12,6 +12,8 @@ from studies import SCRIPT, assert_identical, files_with, finish, reserve_addres
 from watching import children, is_running
 from workspace import until
 
+pytestmark = pytest.mark.ci
+
 
 def test_unequal_sites_match_one_process_and_validate_every_model(study):
     server = study.start([0, 1, 2], "--rounds 4")

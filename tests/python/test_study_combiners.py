@@ -7,6 +7,8 @@ import pytest
 import site_script
 from studies import Study, finish, serve_built_in
 
+pytestmark = pytest.mark.ci
+
 TREE = [[0, 1], [2, 3, 4, 5]]
 
 

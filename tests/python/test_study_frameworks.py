@@ -6,8 +6,11 @@ import sys
 import framework_site
 import numpy as np
 import pytest
+from interpreters import python_for, torch_python
 from studies import assert_identical, finish
 from workspace import ROOT, requires
+
+pytestmark = pytest.mark.ci
 
 FRAMEWORKS = [
     pytest.param("torch", "torch", marks=requires("torch")),
@@ -25,7 +28,7 @@ def final(study, site):
 @pytest.mark.parametrize(("framework", "backend"), FRAMEWORKS)
 def test_sites_match_one_process_and_a_late_one_gets_the_same_model(study, monkeypatch, framework, backend):
     monkeypatch.setenv("KERAS_BACKEND", backend)
-    script, root = [sys.executable, framework_site.__file__, framework], study.workspace.path
+    script, root = [python_for(framework), framework_site.__file__, framework], study.workspace.path
     server = study.serve(f"{study.describe(*script, 0)} --sites 3 --rounds 3")
     study.invite("s0", "s1", "s2", "s3")
     (root / "hold-0-2").touch()
@@ -55,7 +58,7 @@ def test_sites_match_one_process_and_a_late_one_gets_the_same_model(study, monke
 def test_a_pytorch_site_with_epochs_left_ends_with_a_model_file_that_loads(study):
     from safetensors.torch import load_file
 
-    script = [sys.executable, framework_site.__file__, "torch"]
+    script = [torch_python(), framework_site.__file__, "torch"]
     server = study.serve(f"{study.describe(*script, 0)} --sites 1 --rounds 2 --optimizer fedadam --lr 0.01")
     study.invite("s0")
     site = study.join("s0", "--", *script, 0, 5)

@@ -12,6 +12,8 @@ from studies import NO_PROXY, SCRIPT, Study, files_with, finish
 from watching import WIDTHS, layout_problems, open_browser
 from workspace import requires, until
 
+pytestmark = pytest.mark.ci
+
 
 def roster(study):
     """The rows of `windlass sites` by name: role, state and key."""

@@ -9,6 +9,8 @@ import site_script
 from studies import Study, assert_identical, finish
 from workspace import requires
 
+pytestmark = pytest.mark.ci
+
 TORCH = """
 import os, sys, time, torch, windlass.torch
 torch.manual_seed(0)

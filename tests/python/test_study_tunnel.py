@@ -8,6 +8,8 @@ import pytest
 from proxies import PortForward, Proxy, split
 from studies import HOST, NO_PROXY, finish, reserve_address
 
+pytestmark = pytest.mark.ci
+
 
 def check(study, *flags, code=0, **env):
     """The result of each stage of `site --check`, and the whole output."""

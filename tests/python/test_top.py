@@ -10,6 +10,8 @@ import termios
 import pytest
 from workspace import TIMEOUT, until
 
+pytestmark = pytest.mark.ci
+
 ENTER_FULL_SCREEN, LEAVE_FULL_SCREEN, SHOW_CURSOR = "\x1b[?1049h", "\x1b[?1049l", "\x1b[?25h"
 ENDLESS_SCRIPT = """
     import time, numpy as np, windlass

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from interpreters import torch_python
 
 torch = pytest.importorskip("torch")
 nn = torch.nn
@@ -151,7 +152,7 @@ def test_the_last_local_steps_of_an_unmodified_script_count(workspace):
         optimizer.zero_grad(); (-model(x)).sum().backward(); optimizer.step()
     """)
     launcher = "windlass train --run-dir run --workers 2 --sync-every 5 --optimizer sgd --lr 1 --"
-    workspace.run(*launcher.split(), sys.executable, "-m", "windlass", "script.py")
+    workspace.run(*launcher.split(), torch_python(), "-m", "windlass", "script.py")
     assert workspace.model()["weight"].item() == 11
 
 
@@ -180,6 +181,7 @@ def test_diloco_matches_the_algorithm_of_the_paper(workspace):
     np.testing.assert_allclose(state, diloco_reference(sync_every=5, lr=0.7, momentum=0.9), atol=1e-5, rtol=0)
 
 
+@pytest.mark.ci
 def test_the_processes_of_torchrun_act_as_one_worker(workspace):
     workspace.write("""
     import torch, torch.distributed as dist, windlass.torch

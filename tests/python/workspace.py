@@ -6,7 +6,6 @@ import json
 import os
 import shutil
 import subprocess
-import sys
 import textwrap
 import time
 from collections.abc import Callable, Mapping
@@ -14,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from interpreters import python_for
 
 ROOT = Path(__file__).parents[2]
 # Only a hung process takes this many seconds, even on a busy machine.
@@ -89,7 +89,7 @@ class Workspace(contextlib.ExitStack):
     def write(self, source: str, name: str = "script.py") -> list[str]:
         """Writes a Python script, and returns the command that runs it."""
         (self.path / name).write_text(textwrap.dedent(source))
-        return [sys.executable, name]
+        return [python_for(source), name]
 
     def start(self, *command: object, env: Environment | None = None) -> Process:
         """Starts a command in the background."""

@@ -18,13 +18,14 @@ echo "$call" >>"$CALLS"
 case "$call" in
     $FAIL) exit 1 ;;
     $HANG) : >"$CALLS.hanging" && exec sleep 600 ;;
-    pytest*tests/docs*) echo "$PYTEST_OUTPUT" ;;
+    *"-m pytest"*) echo "$PYTEST_OUTPUT" ;;
+    "cargo nextest"*) echo "$NEXTEST_OUTPUT" >&2 ;;
 esac
 """
-TOOLS = ["cargo", "cc", "git", "ip", "unshare", "timeout", "apt-get", "python3"]
+TOOLS = ["cargo", "cargo-nextest", "cc", "git", "ip", "unshare", "timeout", "apt-get", "python3"]
 TOOLS += ["shellcheck", "chromium", "slurmctld", "munged"]
-INSTALLED = [f"python/bin/{name}" for name in ("python", "pip", "pytest", "ruff", "mypy")]
-INSTALLED += ["clusters/bin/python", "clusters/bin/pip", "simulation/hunt"]
+INSTALLED = [f"python/bin/{name}" for name in ("python", "pip", "ruff", "mypy")]
+INSTALLED += ["clusters/bin/python", "clusters/bin/pip", "debug/hunt"]
 
 
 class Clone:
@@ -32,13 +33,13 @@ class Clone:
 
     def __init__(self, root: Path) -> None:
         self.root = root
-        shutil.copytree(ROOT / "scripts", root / "scripts")
+        self.script = "scripts/test.sh"
+        for directory in "scripts", ".ci":
+            shutil.copytree(ROOT / directory, root / directory)
         for path in [*(f"bin/{name}" for name in TOOLS), *(f"target/{name}" for name in INSTALLED)]:
             self.write(path, STAND_IN).chmod(0o755)
-        self.write("tests/python/requirements.txt", "pytest\n")
-        for name in "first/main", "memory", "hosts":
-            self.write(f"tests/process/tests/{name}.rs", "")
-        self.write("tests/released/tests/second.rs", "")
+        for path in ".ci/install-packages", "scripts/test-s3.sh":
+            self.write(path, STAND_IN)
 
     def write(self, name: str, text: str) -> Path:
         path = self.root / name
@@ -50,7 +51,7 @@ class Clone:
         bash = shutil.which("bash")
         environment = {"PATH": f"{self.root}/bin:{os.defpath}", "CALLS": f"{self.root}/calls", **variables}
         return subprocess.Popen(
-            [*prefix, bash, self.root / "scripts/test.sh", *arguments],
+            [*prefix, bash, self.root / self.script, *arguments],
             env=environment,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -66,6 +67,7 @@ class Clone:
         finally:
             process.terminate()
         print(output)
+        self.output = output
         results = {"passed": [], "skipped": [], "FAILED": []}
         for result, name in re.findall(r"^(passed|skipped|FAILED) +(.{44})", output, re.MULTILINE):
             results[result].append(name.strip())
@@ -84,19 +86,47 @@ def parts(names):
     return {name.split(":")[0] for name in names} - {"setup", "build"}
 
 
-def test_every_part_runs_by_default_also_under_nohup(clone):
-    code, results = clone.run(prefix=("nohup",), CI="true")
+QUICK = {"lint", "rust", "hunt", "python"}
+CI = QUICK | {"mutations", "clusters"}
+ALL = CI | {"s3"}
+
+
+@pytest.mark.parametrize(("flags", "expected"), [([], QUICK), (["--ci"], CI), (["--all"], ALL)])
+def test_every_part_of_a_tier_runs_also_under_nohup(clone, flags, expected):
+    code, results = clone.run(*flags, prefix=("nohup",), CI="true")
     assert (code, results["skipped"], results["FAILED"]) == (0, [], [])
-    assert parts(results["passed"]) == {"lint", "rust", "python", "clusters"}
+    assert parts(results["passed"]) == expected
     calls = clone.calls()
-    assert calls.count("cargo build") == 1
-    for binary in "--test first\n", "--test second\n", "--test=memory", "--test hosts -- --include-ignored":
-        assert calls.count(binary) == 1
+    assert "apt-get" not in calls and "target/release" not in calls
+    assert all("--target-dir" in call for call in calls.splitlines() if "--release" in call)
 
 
-@pytest.mark.parametrize("chosen", [["lint"], ["rust"], ["python"], ["clusters"], ["lint", "python"]])
+def test_the_quick_tier_builds_once_and_needs_no_root(clone):
+    assert clone.run(FAIL="unshare*", CI="true")[0] == 0
+    assert clone.calls().count("cargo build") == 1 and "requirements-ci" not in clone.calls()
+
+
+def test_ci_runs_the_quick_tier_before_it_installs_packages_and_repeats_no_test(clone):
+    clone.script = ".ci/run"
+    assert clone.run(FAIL="cargo fmt*")[0] == 1
+    quick, rest = clone.calls().split("\ninstall-packages")
+    for call in "-- --skip ci:: --skip slow::", "--seeds 0..200", "ruff check":
+        assert call in quick and call not in rest
+    for call in "-- ci:: --skip slow:: --include-ignored", "--seeds 200..2000", "--ci -m ci", "cargo clippy":
+        assert call in rest and call not in quick
+
+
+def test_timing_tests_run_alone_without_nextest(clone):
+    (clone.root / "bin/cargo-nextest").unlink()
+    assert clone.run("--ci", "rust")[0] == 0
+    *parallel, alone = re.findall(r"^cargo test .* -- (.*)$", clone.calls(), re.MULTILINE)
+    assert len(parallel) == 2 and all("--skip ci::timing::" in call for call in parallel)
+    assert alone == "--test-threads 1 ci::timing::"
+
+
+@pytest.mark.parametrize("chosen", [*([part] for part in sorted(ALL)), ["lint", "python"]], ids=" ".join)
 def test_only_the_chosen_parts_run(clone, chosen):
-    code, results = clone.run(*chosen)
+    code, results = clone.run("--all", *chosen, CI="true")
     assert code == 0 and parts(results["passed"]) == set(chosen)
 
 
@@ -104,30 +134,29 @@ def test_only_the_chosen_parts_run(clone, chosen):
     ("call", "failed"),
     [
         ("cargo fmt*", ["lint: rustfmt"]),
-        ("cargo test*--test first", ["rust: process test first", "rust: process tests"]),
-        ("cargo test --profile simulation*", ["rust: cores and simulated clusters"]),
-        ("pytest*tests/python", ["python: tests/python"]),
+        ("cargo nextest*--skip ci::*", ["rust: quick tier"]),
+        ("cargo test*--test mutations*", ["mutations: all patches"]),
+        ("*-m pytest*", ["python: pytest"]),
     ],
 )
 def test_a_failure_hides_no_other_result(clone, call, failed):
-    _, healthy = clone.run()
-    code, results = clone.run(FAIL=call)
+    _, healthy = clone.run("--ci")
+    code, results = clone.run("--ci", FAIL=call)
     assert (code, results["FAILED"]) == (1, failed)
     assert set(results["passed"]) == set(healthy["passed"]) - set(failed)
-    assert clone.calls().count("--test second\n") == 2
 
 
 def test_a_step_fails_at_its_first_failing_command(clone):
     code, results = clone.run("python", FAIL="python -m hatchling*")
     assert (code, results["FAILED"]) == (1, ["python: build and install the wheel"])
-    assert results["skipped"] == ["python: all tests"] and "\npytest" not in clone.calls()
+    assert results["skipped"] == ["python: pytest"] and "-m pytest" not in clone.calls()
 
 
 def test_a_failed_build_skips_only_what_needs_it(clone):
-    code, results = clone.run(FAIL="cargo build*")
-    assert (code, results["FAILED"]) == (1, ["build: programs"])
-    assert parts(results["skipped"]) == {"rust", "python", "clusters"}
-    assert {"lint: Ruff", "rust: cores and simulated clusters"} <= set(results["passed"])
+    code, results = clone.run("--ci", FAIL="cargo build*")
+    assert (code, results["FAILED"]) == (1, ["build: workspace"])
+    assert parts(results["skipped"]) == CI - {"lint"}
+    assert {"lint: Ruff", "lint: Clippy"} <= set(results["passed"])
 
 
 @pytest.mark.parametrize(
@@ -138,18 +167,29 @@ def test_a_failed_build_skips_only_what_needs_it(clone):
     ],
 )
 def test_a_skip_is_reported_and_fails_only_in_ci(clone, variables, skipped):
-    code, results = clone.run(**variables)
+    code, results = clone.run("--ci", **variables)
     assert code == 0 and parts(results["skipped"]) == skipped
-    assert clone.run(CI="true", **variables)[0] == 1
+    assert clone.run("--ci", CI="true", **variables)[0] == 1
 
 
-def test_an_unknown_argument_is_rejected(clone):
-    assert clone.run("pyhton")[0] == 2
+def test_the_slowest_tests_of_both_languages_are_listed_first(clone):
+    nextest = "        PASS [   9.500s] (1/2) crate::it fast\n        PASS [ 100.000s] (2/2) crate::it slow"
+    clone.run(NEXTEST_OUTPUT=nextest, PYTEST_OUTPUT="20.00s call     test_a.py::test_b[c d]")
+    assert re.findall(r"^ +([0-9.]+) s +(.*)$", clone.output, re.MULTILINE) == [
+        ("100.0", "crate::it slow"),
+        ("20.0", "test_a.py::test_b[c d]"),
+        ("9.5", "crate::it fast"),
+    ]
+
+
+@pytest.mark.parametrize("arguments", ["pyhton", "clusters", "--ci s3", "--skip-quick", "--all --skip-quick"])
+def test_an_unknown_argument_is_rejected(clone, arguments):
+    assert clone.run(*arguments.split())[0] == 2
     assert not (clone.root / "calls").exists()
 
 
 def test_a_signal_stops_the_running_step(clone):
-    process = clone.start("lint", HANG="cargo clippy*")
+    process = clone.start("lint", HANG="ruff check*")
     hanging, deadline = clone.root / "calls.hanging", time.monotonic() + 120
     while not hanging.exists():
         assert process.poll() is None and time.monotonic() < deadline

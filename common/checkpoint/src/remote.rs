@@ -59,6 +59,8 @@ impl ObjectStore {
             return Err(wrong(&form));
         }
         let prefix = Path::parse(prefix.trim_end_matches('/')).map_err(|error| wrong(&error))?;
+        // The HTTP client uses the process's default provider. This fails only if there already is one.
+        let _ = rustls::crypto::ring::default_provider().install_default();
         let retry = RetryConfig { max_retries: RETRIES, retry_timeout: RETRY_FOR, ..RetryConfig::default() };
         let service: Result<Arc<dyn object_store::ObjectStore>, Error> = match scheme {
             "s3" => AmazonS3Builder::from_env()

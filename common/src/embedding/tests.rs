@@ -1,4 +1,4 @@
-//! Tests of embedding tables. `tests/tests/tables.rs` also compares them with an oracle.
+//! Tests of embedding tables. `tests/tests/it/tables.rs` also compares them with an oracle.
 
 mod lifecycle;
 mod optimizers;

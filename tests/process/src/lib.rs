@@ -1,7 +1,7 @@
 //! Starts the real programs, waits for them with a deadline, and reads what they leave behind.
 //!
-//! The programs are taken from the folder that the environment variable `WINDLASS_BIN` names, or else from
-//! the release folder beside this test's own. Build them first: `cargo build --release --bins`.
+//! The programs come from the directory in `WINDLASS_BIN`, or else from the same profile as the test. Build them
+//! first: `cargo build --bins --examples`.
 
 pub mod by_hand;
 pub mod hosts;
@@ -43,11 +43,10 @@ pub const NO_TIMEOUTS: &str = "--join-timeout 3600 --rejoin-timeout 3600";
 pub fn program(name: &str) -> PathBuf {
     let folder = std::env::var_os("WINDLASS_BIN").map(PathBuf::from).unwrap_or_else(|| {
         let own = std::env::current_exe().expect("a test has a path");
-        let target = own.ancestors().nth(3).expect("a test lies in target/PROFILE/deps");
-        target.join("release")
+        own.ancestors().nth(2).expect("a test lies in target/PROFILE/deps").to_owned()
     });
     let path = folder.join(name);
-    assert!(path.exists(), "{} is missing: run cargo build --release --bins first", path.display());
+    assert!(path.exists(), "{} is missing: run `cargo build --bins --examples` first", path.display());
     path
 }
 

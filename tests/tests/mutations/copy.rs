@@ -84,7 +84,7 @@ impl Copy {
 
     /// Takes over what has been built elsewhere of what others wrote, if nothing has been built here yet.
     pub(super) fn begin_with(&self, built: &Path) {
-        let here = self.target.join("simulation");
+        let here = self.target.join("debug");
         if !here.exists() && built.exists() {
             let partly = self.target.join("partly");
             drop(fs::remove_dir_all(&partly));

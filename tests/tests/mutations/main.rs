@@ -109,9 +109,9 @@ const BY_THE_HUNT: [&str; 66] = [
     "pushed-for-another-step",
 ];
 
-/// The programs of tests that may notice what the hunt does not.
+/// The test modules that may notice what the hunt does not.
 const TESTS: [&str; 4] = ["equalities", "federated", "scenarios", "checkpoints"];
-/// These the hunt does not notice within its seeds, and is not asked about: the rule and the program that
+/// These the hunt does not notice within its seeds, and is not asked about: the rule and the test module that
 /// notices.
 const BY_TESTS: [(&str, &str); 13] = [
     ("assigned-during-a-cut", "checkpoints"),
@@ -167,6 +167,7 @@ fn every_mutation_applies() {
 }
 
 #[test]
+#[ignore = "builds the cores again: run `scripts/test.sh --ci mutations`"]
 fn every_broken_rule_is_noticed() {
     let copy = copy_in("mutations");
     let patches = patches(&copy.root);
@@ -174,7 +175,7 @@ fn every_broken_rule_is_noticed() {
     let is_asked = |name: &str| only.as_ref().is_none_or(|only| only.split(',').any(|one| one == name));
     assert!(patches.iter().any(|patch| is_asked(&name(patch))), "WINDLASS_MUTATIONS names no patch");
 
-    copy.begin_with(&target().join("simulation"));
+    copy.begin_with(&target().join("debug"));
     copy.make(&patches);
     let whole = Mutant { copy: &copy, name: "no rule", number: 0 };
     whole.build_hunt();
@@ -213,13 +214,13 @@ struct Mutant<'a> {
 impl Mutant<'_> {
     /// What noticed it, in words, and whether that is what should.
     fn noticed(&self) -> (String, bool) {
-        let known = BY_TESTS.iter().find(|(rule, _)| *rule == self.name).map(|(_, program)| *program);
+        let known = BY_TESTS.iter().find(|(rule, _)| *rule == self.name).map(|(_, module)| *module);
         let hunted = known.is_none().then(|| self.hunt()).flatten();
         if let Some(Hunted { seeds, why }) = hunted {
             return (format!("the hunt after {seeds} seeds: {why}"), true);
         }
         let failed = match known {
-            Some(program) => self.failing_tests(&[program]),
+            Some(module) => self.failing_tests(&[module]),
             None => self.failing_tests(&TESTS),
         };
         let by = if failed.is_empty() { "NO TEST".into() } else { failed.join(", ") };
@@ -230,7 +231,7 @@ impl Mutant<'_> {
         let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
         cargo.current_dir(&self.copy.work).env("CARGO_TARGET_DIR", &self.copy.target);
         cargo.env("RUST_BACKTRACE", "0").env(merge::BROKEN, self.number.to_string());
-        cargo.args([command, "--offline", "--profile", "simulation", "-p", "windlass-tests"]);
+        cargo.args([command, "--offline", "-p", "windlass-tests"]);
         cargo
     }
 
@@ -243,7 +244,7 @@ impl Mutant<'_> {
     /// Plays the hunt's seeds until one fails.
     fn hunt(&self) -> Option<Hunted> {
         let name = self.name;
-        let mut hunt = Command::new(self.copy.target.join("simulation/hunt"));
+        let mut hunt = Command::new(self.copy.target.join("debug/hunt"));
         hunt.args(["--seeds", SEEDS, "--until-failure"]).env(merge::BROKEN, self.number.to_string());
         let mut child = hunt.stdout(Stdio::piped()).spawn().expect("what was built can be run");
         let begun = Instant::now();
@@ -269,19 +270,19 @@ impl Mutant<'_> {
         Some(Hunted { seeds: seed + 1, why })
     }
 
-    /// Runs these programs of tests, and names the tests that fail.
-    fn failing_tests(&self, programs: &[&str]) -> Vec<String> {
+    /// Runs these test modules, and names the tests that fail.
+    fn failing_tests(&self, modules: &[&str]) -> Vec<String> {
         let name = self.name;
         let mut cargo = self.cargo("test");
         // A part of the seeds is enough to notice.
         cargo.env("WINDLASS_SEED_TIMES", "0.25").env_remove("WINDLASS_SEED").env_remove("UPDATE_SCENARIOS");
-        cargo.arg("--no-fail-fast").args(programs.iter().flat_map(|program| ["--test", program]));
+        cargo.args(["--test", "it", "--"]).args(modules.iter().map(|module| format!("{module}::")));
         let done = cargo.output().expect("cargo can be run");
         let (out, errors) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
         let failed = |line: &str| Some(line.strip_prefix("test ")?.strip_suffix(" ... FAILED")?.to_owned());
         let failed: Vec<String> = out.lines().filter_map(failed).collect();
-        let ran = out.matches("test result:").count();
-        assert_eq!(ran, programs.len(), "{name} cannot be built or run:\n{errors}\n{out}");
+        let has_run = modules.iter().all(|module| out.contains(&format!("{module}::")));
+        assert!(has_run, "{name} cannot be built or run:\n{errors}\n{out}");
         assert_eq!(done.status.success(), failed.is_empty(), "{name}:\n{errors}\n{out}");
         failed
     }

@@ -1,0 +1,13 @@
+//! Tests of the transport, on loopback sockets and on an in-memory network.
+
+#![allow(clippy::unwrap_used, reason = "what fails in a helper fails the test")]
+
+mod ahead;
+mod frames;
+mod gaps;
+mod handshake;
+mod identity;
+mod peer_sockets;
+mod silence;
+mod support;
+mod virtual_time;

@@ -1,0 +1,30 @@
+"""Selects the tier of the tests, which run against the installed package and `windlass` on PATH.
+
+pytest          # the quick tier
+pytest --ci     # also the tests marked `ci`
+pytest --all    # also the tests marked `slow`, and every script in a fresh interpreter
+"""
+
+import shutil
+
+import pytest
+
+
+def pytest_addoption(parser):
+    parser.addoption("--ci", action="store_true", help="also run the tests marked `ci`")
+    parser.addoption("--all", action="store_true", help="run all tests, without the fork server")
+
+
+def pytest_configure():
+    if shutil.which("windlass") is None:
+        raise pytest.UsageError("`windlass` is not on PATH\nhint: install the package with `pip install .`")
+
+
+def pytest_collection_modifyitems(config, items):
+    omitted = [] if config.getoption("--all") else ["slow"] if config.getoption("--ci") else ["ci", "slow"]
+
+    def is_omitted(item):
+        return any(item.get_closest_marker(tier) for tier in omitted)
+
+    config.hook.pytest_deselected(items=[item for item in items if is_omitted(item)])
+    items[:] = [item for item in items if not is_omitted(item)]

@@ -1,0 +1,5 @@
+//! Tests that run alone, because they measure waiting times, push order or buffer reuse.
+
+mod emulation;
+mod memory;
+mod staleness;

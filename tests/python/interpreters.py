@@ -1,0 +1,37 @@
+"""Chooses the command that runs a test's script. Importing PyTorch takes longer than most scripts run."""
+
+import atexit
+import functools
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+# conftest.py sets this for each test.
+may_fork = False
+_FORK_SERVER = Path(__file__).with_name("fork_server")
+
+
+def python_for(source):
+    """Returns the interpreter for a script. A script that does not use PyTorch never finds it imported."""
+    return torch_python() if "torch" in source and "keras" not in source else sys.executable
+
+
+def torch_python():
+    """Returns an interpreter that has already imported PyTorch, if the current test allows that."""
+    return _start_fork_server() if may_fork and sys.platform == "linux" else sys.executable
+
+
+@functools.cache
+def _start_fork_server():
+    directory = Path(tempfile.mkdtemp(prefix="windlass-fork-"))
+    client = directory / "python"
+    client.write_text(f"#!{sys.executable} -IS\n{(_FORK_SERVER / 'client.py').read_text()}")
+    client.chmod(0o755)
+    command = [sys.executable, _FORK_SERVER / "server.py", f"{client}.socket"]
+    server = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    atexit.register(shutil.rmtree, directory)
+    atexit.register(server.stdin.close)
+    assert server.stdout.readline() == b"ready\n", "the fork server has failed to start"
+    return str(client)

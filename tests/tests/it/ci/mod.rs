@@ -1,0 +1,3 @@
+//! Tests that `scripts/test.sh --ci` adds.
+
+mod federated;

@@ -1,0 +1,136 @@
+//! Reads plans of every format, and checks the strategies and embedding tables that they may name.
+
+use windlass_common::embedding::{DIM_MAX, RowOptimizer, TABLES_MAX};
+use windlass_common::optimizer::Sgd;
+use windlass_common::plan::{
+    Every, FORMAT, Interval, KEEP_ALL, Membership, Mode, Plan, Share, Stale, StalenessScaling,
+};
+use windlass_tests::cluster::{fedavg, local};
+use windlass_tests::sim::{Config, draw_tables};
+
+const FORMAT_2: &str = include_str!("../../released/efa2f69/runs/sync/plan.toml");
+const FORMAT_3: &str = include_str!("../../released/09acf24/scripts/sync/plan.toml");
+
+fn with_share(format: u32, share: Share) -> Plan {
+    let mut plan = Plan { format, ..Plan::parse(FORMAT_3).unwrap() };
+    plan.training.share = Some(share);
+    plan
+}
+
+#[test]
+fn older_plans_keep_their_format_and_have_no_strategy() {
+    for (format, text) in [(2, FORMAT_2), (3, FORMAT_3)] {
+        let plan = Plan::parse(text).unwrap();
+        assert_eq!((plan.format, plan.training.share), (format, None));
+    }
+    let error = Plan::parse(&with_share(3, Share::Updates).to_text()).unwrap_err();
+    assert!(error.to_string().contains("requires format 4"), "{error}");
+}
+
+#[test]
+fn a_strategy_is_stored_by_its_name() {
+    for (share, name) in
+        [(Share::Average, "average"), (Share::Updates, "updates"), (Share::Gradients, "gradients")]
+    {
+        let plan = with_share(FORMAT, share);
+        assert!(share.to_string() == name && plan.to_text().contains(&format!("share = \"{name}\"")));
+        assert_eq!(Plan::parse(&plan.to_text()), Ok(plan));
+    }
+}
+
+#[test]
+fn averaging_names_the_flag_that_rules_it_out() {
+    let check = |flag: &str, change: fn(&mut Plan)| {
+        let mut plan = with_share(FORMAT, Share::Updates);
+        (plan.cluster.workers, plan.clients.count, plan.clients.sizes) = (2, 2, Vec::new());
+        assert_eq!(plan.averaging_obstacle(), None);
+        change(&mut plan);
+        assert_eq!((plan.averaging_obstacle(), plan.check()), (Some(flag), Ok(())));
+        plan.training.share = Some(Share::Average);
+        assert!(plan.check().unwrap_err().to_string().contains(flag));
+    };
+    check("--backup", |plan| plan.mode = Mode::Sync { backup: 1 });
+    check("--membership elastic", |plan| plan.cluster.membership = Membership::Elastic { workers_max: 2 });
+    check("--replicas", |plan| (plan.cluster.servers, plan.cluster.replicas) = (2, 1));
+    check("--pull-codec", |plan| plan.codecs.pull = "int4".parse().unwrap());
+}
+
+#[test]
+fn encoded_columns_require_format_5_and_must_be_consistent() {
+    let parse = |format, boolean: &str, categories: &[&str]| {
+        let mut plan = Plan { format, ..Plan::parse(FORMAT_3).unwrap() };
+        let schema = &mut plan.data.schema;
+        schema.features = vec!["color".into(), "member".into()];
+        schema.booleans.insert(boolean.into());
+        schema.categories.insert("color".into(), categories.iter().map(|&name| name.into()).collect());
+        Plan::parse(&plan.to_text()).map(|parsed| assert_eq!(parsed, plan)).map_err(|error| error.to_string())
+    };
+    parse(5, "member", &["", "red"]).unwrap();
+    assert!(parse(4, "member", &["red"]).unwrap_err().contains("requires format 5"));
+    assert!(parse(5, "member", &[]).unwrap_err().contains("each category once"));
+    assert!(parse(5, "member", &["red", "red"]).unwrap_err().contains("each category once"));
+    assert!(parse(5, "color", &["red"]).unwrap_err().contains("only one type"));
+    assert!(parse(5, "absent", &["red"]).unwrap_err().contains("one of the features"));
+}
+
+fn with_tables(seed: u64) -> Plan {
+    Config { tables: draw_tables(seed), ..Config::new(seed, Mode::Sync { backup: 0 }, 2, 100) }.plan()
+}
+
+#[track_caller]
+fn assert_tables_rejected(problem: &str, change: impl FnOnce(&mut Plan)) {
+    let mut plan = with_tables(0);
+    change(&mut plan);
+    let error = plan.check().unwrap_err().to_string();
+    assert!(error.contains("embedding table") && error.contains(problem), "{error}");
+}
+
+#[test]
+fn embedding_tables_are_stored_with_all_their_settings() {
+    for plan in (0..30).map(with_tables) {
+        assert_eq!(Plan::parse(&plan.to_text()), Ok(plan));
+    }
+}
+
+#[test]
+fn embedding_tables_name_the_setting_that_rules_them_out() {
+    let (scaling, local) = (StalenessScaling::None, local(0.1));
+    for (setting, mode) in [
+        ("federated", Mode::Fedavg(fedavg(3, 2, 0.1))),
+        ("federated", Mode::Fedbuff { buffer: 2, scaling, local }),
+        ("federated", Mode::Fedasync { scaling, local }),
+        ("softsync", Mode::Softsync { buffer: 2, scaling, stale: Stale::Kept }),
+        ("batchsync", Mode::Softsync { buffer: 2, scaling, stale: Stale::Late }),
+        ("--compensate", Mode::Async { scaling, compensation: Some(0.1), in_flight: 1 }),
+        ("--in-flight", Mode::Async { scaling, compensation: None, in_flight: 2 }),
+    ] {
+        assert_tables_rejected(setting, |plan| plan.mode = mode);
+    }
+    let interval = Interval { every: Every::Steps(5), in_flight: 1 };
+    assert_tables_rejected("--sync-every", |plan| plan.training.interval = Some(interval));
+    assert_tables_rejected("--push-codec", |plan| plan.codecs.push = "int8".parse().unwrap());
+    assert_tables_rejected("--pull-codec", |plan| plan.codecs.pull = "bf16".parse().unwrap());
+    assert_tables_rejected("--keep all", |plan| plan.checkpoints.keep = KEEP_ALL);
+    assert_tables_rejected("requires format 5", |plan| plan.format = 4);
+}
+
+#[test]
+fn an_invalid_embedding_table_is_rejected() {
+    assert_tables_rejected("dim is 0", |plan| plan.model.tables[0].dim = 0);
+    assert_tables_rejected("dim is 65537", |plan| plan.model.tables[0].dim = DIM_MAX + 1);
+    assert_tables_rejected("admit_after is 0", |plan| plan.model.tables[0].admit_after = 0);
+    assert_tables_rejected("expire_after is 0", |plan| plan.model.tables[0].expire_after = Some(0));
+    assert_tables_rejected("max_rows is 0", |plan| plan.model.tables[0].max_rows = Some(0));
+    assert_tables_rejected("buckets is 0", |plan| plan.model.tables[0].buckets = Some(0));
+    assert_tables_rejected("buckets is 4", |plan| {
+        (plan.model.tables[0].buckets, plan.model.tables[0].max_rows) = (Some(4), Some(3))
+    });
+    assert_tables_rejected("init_range is NaN", |plan| plan.model.tables[0].init_range = f64::NAN);
+    assert_tables_rejected("decay", |plan| {
+        plan.model.tables[0].optimizer = RowOptimizer::Sgd(Sgd { weight_decay: -1.0 })
+    });
+    assert_tables_rejected("defined twice", |plan| plan.model.tables.extend_from_within(..1));
+    assert_tables_rejected("at most 256", |plan| {
+        plan.model.tables = vec![plan.model.tables[0].clone(); TABLES_MAX + 1]
+    });
+}

@@ -1,0 +1,118 @@
+//! A worker pushes the buckets of a large model in order, and takes replies while later buckets are still to be sent.
+
+use std::future::pending;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use rkyv::util::AlignedVec;
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::timeout;
+use windlass_common::ids::{Sequence, ShardId, Step, Version};
+use windlass_common::layout::{Initial, Variable};
+use windlass_common::wire::{Body, HEADER_BYTES_MAX, Outcome, Resume};
+use windlass_transport::{Endpoint, Limits};
+use windlass_worker::client::{BlockingClient, Next, OverlappedPush, Patience};
+
+use crate::scripted::{Scene, Stream};
+
+const BOUND: Duration = Duration::from_secs(120);
+const MIB: usize = 1 << 20;
+
+/// One server, with a shard for each of the model's layers.
+fn scene(layers: u32, layer_bytes: usize) -> (Scene, Endpoint) {
+    let (mut scene, endpoint) = Scene::new(layers, Limits::default());
+    let layer = |index| Variable::new(format!("layer{index}"), &[layer_bytes as u64 / 4], Initial::Zeros);
+    scene.plan.model.variables = (0..layers).map(layer).collect();
+    (scene, endpoint)
+}
+
+/// Starts a worker that pulls and then makes one step. Returns the parameters that it ends with.
+fn worker(
+    scene: &Scene,
+    step: impl FnOnce(&mut BlockingClient, &[f32], &mut [f32]) -> Next + Send + 'static,
+) -> JoinHandle<Vec<f32>> {
+    let options = scene.join(Patience::default());
+    spawn_blocking(move || {
+        let mut client = BlockingClient::join(options, pending()).unwrap();
+        let mut values = client.values().to_vec();
+        client.pull(&mut values).unwrap();
+        assert_eq!(step(&mut client, &vec![0.5; values.len()], &mut values), Next::Step(Step(1)));
+        values
+    })
+}
+
+/// Admits the worker, and answers its first pull. Returns the control stream, and that of each shard.
+async fn admit(scene: &Scene, endpoint: &Endpoint) -> (Stream, Vec<Stream>) {
+    let connection = endpoint.accept().await.unwrap().finish().await.unwrap();
+    let (mut control, _) = Stream::accept(&connection).await.unwrap();
+    control.say(scene.welcome(Resume::default())).await;
+    let mut shards = Vec::new();
+    for _ in 0..scene.plan.cluster.shards() {
+        let (stream, first) = Stream::accept(&connection).await.unwrap();
+        let Body::Open { shard } = first.body else { panic!("{first:?}") };
+        shards.push((shard, stream));
+    }
+    shards.sort_by_key(|(shard, _)| *shard);
+    for (shard, stream) in &mut shards {
+        stream.hear().await.unwrap();
+        let (body, payload) = scene.values(*shard, 0, 0, 1.0);
+        stream.say_with(body, payload).await;
+    }
+    (control, shards.into_iter().map(|(_, stream)| stream).collect())
+}
+
+/// Replies to a push with parameters that are all 2.
+async fn reply(scene: &Scene, shard: usize, stream: &mut Stream) {
+    let outcome = Outcome::Applied { version: Version(1), staleness: 0 };
+    stream.say(Body::Settled { sequence: Sequence(0), outcome }).await;
+    let (body, payload) = scene.values(ShardId(shard as u32), 1, 1, 2.0);
+    stream.say_with(body, payload).await;
+}
+
+/// All of this push fits into the connection's windows, so nothing but the priorities orders it.
+#[tokio::test]
+async fn the_last_bucket_arrives_before_most_of_the_first() {
+    const LAYER_MIB: usize = 15;
+    let (scene, endpoint) = scene(2, LAYER_MIB * MIB);
+    let worker = worker(&scene, |client, gradient, values| {
+        client.push_pull_surely(&[gradient], (client.batch(1, 0.0), None), values).unwrap()
+    });
+    let (_control, mut shards) = timeout(BOUND, admit(&scene, &endpoint)).await.unwrap();
+    let (scene, arrived) = (&scene, &AtomicUsize::new(0));
+    let serving = shards.iter_mut().enumerate().map(|(shard, stream)| async move {
+        stream.receiver.header(HEADER_BYTES_MAX, &mut AlignedVec::new()).await.unwrap();
+        for _ in 0..LAYER_MIB {
+            stream.receiver.skip_payload(MIB).await.unwrap();
+            arrived.fetch_add(1, Ordering::Relaxed);
+        }
+        let arrived = arrived.load(Ordering::Relaxed);
+        reply(scene, shard, stream).await;
+        arrived
+    });
+    let complete_after_mib = timeout(BOUND, join_all(serving)).await.unwrap();
+    assert!(complete_after_mib[1] < 2 * LAYER_MIB - 4, "{complete_after_mib:?}");
+    assert!(worker.await.unwrap().iter().all(|&value| value == 2.0));
+}
+
+/// A reply is larger than the worker's window, so the server can finish sending it only if the worker reads it.
+#[tokio::test]
+async fn a_reply_is_received_before_the_earlier_layers_have_a_gradient() {
+    let (scene, endpoint) = scene(2, Limits::default().local_stream_window as usize + MIB);
+    let (replied, until_replied) = mpsc::channel();
+    let worker = worker(&scene, move |client, gradient, values| {
+        let mut push = OverlappedPush::begin(client, client.batch(1, 0.0), None).unwrap();
+        push.send_from(1, gradient);
+        until_replied.recv_timeout(BOUND).unwrap();
+        push.end(client, gradient, values).unwrap()
+    });
+    let (_control, mut shards) = timeout(BOUND, admit(&scene, &endpoint)).await.unwrap();
+    for (shard, stream) in shards.iter_mut().enumerate().rev() {
+        let push = timeout(BOUND, stream.hear()).await.unwrap().unwrap();
+        assert!(matches!(push.body, Body::Push { .. }), "{push:?}");
+        timeout(BOUND, reply(&scene, shard, stream)).await.unwrap();
+        let _ = replied.send(());
+    }
+    assert!(worker.await.unwrap().iter().all(|&value| value == 2.0));
+}
