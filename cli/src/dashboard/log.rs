@@ -13,8 +13,6 @@ use super::rounds::Rounds;
 use crate::run_dir::tail::Tail;
 use crate::run_dir::{EVALUATIONS_FILE, EVENTS_FILE, SUMMARY_FILE};
 
-/// The serialized tag of [`Event::Applied`].
-const APPLIED_TAG: &str = r#""event":"applied""#;
 /// Only this many recent markers are retained.
 const MARKS_MAX: usize = 100;
 /// If a log has no `progress` events, its pushes are averaged into points at least this many seconds apart.
@@ -44,8 +42,8 @@ impl RunLog {
         self.events.follow(|history, line| {
             // Nearly all lines are applied pushes. Skipping them unparsed reads a long log 30 times faster.
             let needs_pushes = history.progress.is_none() || plan.mode.local().is_some();
-            if (needs_pushes || !line.contains(APPLIED_TAG))
-                && let Ok(line) = serde_json::from_str(line)
+            if (needs_pushes || !EventLine::is_applied(line))
+                && let Some(line) = EventLine::parse(line)
             {
                 history.add(&line, &plan.mode);
             }
@@ -268,9 +266,9 @@ mod tests {
     #[test]
     fn the_tag_matches_applied_pushes_and_no_quoted_text() {
         let has_tag =
-            |event| serde_json::to_string(&EventLine { at_us: 0, event }).unwrap().contains(APPLIED_TAG);
+            |event| EventLine::is_applied(&serde_json::to_string(&EventLine { at_us: 0, event }).unwrap());
         assert!(has_tag(Event::Applied(PushRecord::default())));
-        assert!(!has_tag(Event::Ended { reason: APPLIED_TAG.into() }));
+        assert!(!has_tag(Event::Ended { reason: r#""event":"applied""#.into() }));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use windlass_checkpoint::TrainedRows;
 use windlass_common::exit::Exit;
 use windlass_common::ids::TableId;
 use windlass_common::plan::{Plan, RatingScale, RatingSchema};
@@ -12,7 +13,7 @@ use windlass_worker::models::MatrixFactorization as Mf;
 
 use super::dataset;
 use super::evaluator::EvalBackend;
-use super::recommender::{Recommender, Rows};
+use super::recommender::Recommender;
 use crate::error::{OrExit, Outcome};
 
 /// The name of the root mean squared error among the metrics.
@@ -79,8 +80,8 @@ impl EvalBackend for RatingScorer {
         Ok(self.metrics(&Recommender {
             scale: self.scale,
             bias: parameters[0],
-            users: Rows::new(user_keys, users.to_vec(), self.dim),
-            items: Rows::new(item_keys, items.to_vec(), self.dim),
+            users: TrainedRows::new(user_keys, users.to_vec(), self.dim),
+            items: TrainedRows::new(item_keys, items.to_vec(), self.dim),
         }))
     }
 

@@ -1,11 +1,8 @@
 //! Predicts ratings with a trained matrix factorization.
 
-use std::collections::HashMap;
-use std::io;
 use std::path::Path;
 
-use windlass_checkpoint::{TablesReader, tables_path};
-use windlass_common::embedding::{Columns, RecordKind, TableSpec};
+use windlass_checkpoint::{TrainedRows, tables_path};
 use windlass_common::exit::Exit;
 use windlass_common::ids::TableId;
 use windlass_common::plan::{Plan, RatingScale};
@@ -19,8 +16,8 @@ use crate::run_dir::model_file;
 pub(crate) struct Recommender {
     pub(super) scale: RatingScale,
     pub(super) bias: f32,
-    pub(crate) users: Rows,
-    pub(crate) items: Rows,
+    pub(crate) users: TrainedRows,
+    pub(crate) items: TrainedRows,
 }
 
 impl Recommender {
@@ -32,7 +29,7 @@ impl Recommender {
         Mf::of_plan(plan).or_exit(Exit::Input)?;
         let (bias, path) = (model_file::load(file, plan)?[0], tables_path(file));
         let read = |table: TableId| {
-            Rows::read(&path, &plan.model.tables[table.index()])
+            TrainedRows::read(&path, &plan.model.tables[table.index()])
                 .or_fail(Exit::Input, format!("could not load the embedding tables from {}", path.display()))
         };
         Ok(Self { scale, bias, users: read(Mf::USERS)?, items: read(Mf::ITEMS)? })
@@ -58,33 +55,5 @@ impl Recommender {
         let predictions = users.iter().zip(items).map(|(&user, &item)| self.predict(user, item));
         let errors = predictions.zip(values).map(|(predicted, &rating)| predicted - f64::from(rating));
         errors.map(|error| error * error).sum::<f64>() / values.len() as f64
-    }
-}
-
-/// The trained rows of a table.
-pub(crate) struct Rows {
-    positions: HashMap<u64, usize>,
-    weights: Vec<f32>,
-    dim: usize,
-}
-
-impl Rows {
-    /// `weights` has `dim` elements for each key.
-    pub(super) fn new(keys: &[u64], weights: Vec<f32>, dim: usize) -> Self {
-        Self { positions: keys.iter().copied().zip(0..).collect(), weights, dim }
-    }
-
-    /// The row of a key, if it has been trained.
-    pub(crate) fn get(&self, key: u64) -> Option<&[f32]> {
-        self.positions.get(&key).map(|position| &self.weights[position * self.dim..][..self.dim])
-    }
-
-    fn read(path: &Path, spec: &TableSpec) -> io::Result<Self> {
-        let (table, mut columns) = (TablesReader::open(path)?.load(spec)?, Columns::default());
-        for records in table.records(RecordKind::Row) {
-            columns.extend(spec.layout(), RecordKind::Row, &records);
-            columns.optimizer_state.clear();
-        }
-        Ok(Self::new(&columns.ids, columns.weight, spec.dim as usize))
     }
 }

@@ -35,10 +35,10 @@ impl Timeline {
         if is_about_push(text.as_bytes()) {
             return text.clone_into(&mut self.last_push);
         }
-        let Ok(EventLine { at_us, event }) = serde_json::from_str(text) else { return };
+        let Some(EventLine { at_us, event }) = EventLine::parse(text) else { return };
         match event {
             Event::Started if self.started_us.is_some() => {
-                let push_us = serde_json::from_str(&self.last_push).map_or(0, |push: EventLine| push.at_us);
+                let push_us = EventLine::parse(&self.last_push).map_or(0, |push| push.at_us);
                 self.pauses.push((self.last_activity_us.max(push_us).min(at_us), at_us));
             }
             Event::Started => self.started_us = Some(at_us),

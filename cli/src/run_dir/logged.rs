@@ -40,7 +40,7 @@ impl LoggedMetrics {
         let mut result = Ok(());
         self.events.follow(|reading, line| {
             let skip_until_us = *reading.skip_until_us.get_or_insert(self.copied_us);
-            let Ok(EventLine { at_us, event }) = serde_json::from_str(line) else { return };
+            let Some(EventLine { at_us, event }) = EventLine::parse(line) else { return };
             match event {
                 Event::Applied(push) => reading.examples = push.examples_applied.0,
                 Event::Metrics { metrics, .. } if at_us > skip_until_us && result.is_ok() => {

@@ -33,6 +33,7 @@ mod store;
 mod tables;
 mod tables_reader;
 mod tables_writer;
+mod trained_rows;
 
 pub use checkpoint::{Checkpoint, Cut, Kind, Request};
 pub use content::{Content, Pieces};
@@ -41,7 +42,7 @@ pub use error::{Damage, StoreError};
 pub use export::{ExportError, export};
 pub use header::{Header, HeaderError};
 pub use history::{Contents, Listed, Pruner, Skipped, Summary, list, newest, prune};
-pub use local::{LocalStore, write_file};
+pub use local::{LocalStore, file_digest, write_file};
 pub use manifest::{Manifest, write_manifest};
 pub use model_writer::{ModelWriter, NAMES, write_model};
 pub use name::{folder, manifest_file, parts, shard_file};
@@ -54,3 +55,4 @@ pub use shard_file::{
 pub use store::{Store, StoredFile, open};
 pub use tables_reader::TablesReader;
 pub use tables_writer::{ExportedTable, TablesWriter, tables_path};
+pub use trained_rows::TrainedRows;

@@ -2,8 +2,10 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io::{self, BufWriter, ErrorKind, Write};
+use std::io::{self, BufWriter, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
+
+use xxhash_rust::xxh3::Xxh3;
 
 use crate::content::Pieces;
 use crate::directory::{create_directory, parent_of, sync_directory};
@@ -15,6 +17,18 @@ use crate::store::{Store, StoredFile};
 const TEMPORARY: &str = ".new";
 /// Small parts are collected to this many bytes before they are written.
 const GATHERED_BYTES: usize = 1 << 16;
+
+/// Returns a hash of the contents of a file, in hexadecimal.
+///
+/// # Errors
+/// If the file cannot be read.
+pub fn file_digest(path: &Path) -> io::Result<String> {
+    let (mut file, mut hasher, mut buffer) = (File::open(path)?, Xxh3::new(), vec![0; 1 << 20]);
+    while let count @ 1.. = file.read(&mut buffer)? {
+        hasher.update(&buffer[..count]);
+    }
+    Ok(format!("{:032x}", hasher.digest128()))
+}
 
 /// A folder with one folder for each checkpoint.
 ///

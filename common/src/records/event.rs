@@ -21,6 +21,18 @@ pub struct EventLine {
     pub event: Event,
 }
 
+impl EventLine {
+    /// Parses a line of the log, or returns `None` if it is invalid.
+    pub fn parse(line: &str) -> Option<Self> {
+        serde_json::from_str(line).ok()
+    }
+
+    /// Whether a line holds an [`Event::Applied`]. This is much faster than parsing it.
+    pub fn is_applied(line: &str) -> bool {
+        line.contains(r#""event":"applied""#)
+    }
+}
+
 /// Something that happened in a run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "lowercase")]

@@ -2,17 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::fs::{self, File};
-use std::io::Read;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use windlass_checkpoint::file_digest;
 use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
 use windlass_report::Outcome as RunStatus;
-use xxhash_rust::xxh3::Xxh3;
 
 use crate::error::{OrExit, Outcome};
 use crate::run_dir::{self, MODEL_FILE, PLAN_FILE, discovery};
@@ -130,15 +129,8 @@ fn read_record(directory: &Path) -> Outcome<Option<Record>> {
 
 /// Hashes those of the paths that are readable regular files.
 pub(super) fn hash_files(paths: impl Iterator<Item = PathBuf>) -> FileHashes {
-    let hash = |path: &Path| {
-        let (mut file, mut hasher, mut buffer) = (File::open(path).ok()?, Xxh3::new(), vec![0; 1 << 16]);
-        while let count @ 1.. = file.read(&mut buffer).ok()? {
-            hasher.update(&buffer[..count]);
-        }
-        Some(format!("{:032x}", hasher.digest128()))
-    };
     paths
         .filter(|path| path.is_file())
-        .filter_map(|path| Some((path.to_string_lossy().into_owned(), hash(&path)?)))
+        .filter_map(|path| Some((path.to_string_lossy().into_owned(), file_digest(&path).ok()?)))
         .collect()
 }

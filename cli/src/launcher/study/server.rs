@@ -1,7 +1,6 @@
 //! Runs the server of a study, from the sites' enrollment until each has the final model.
 
 use std::convert::Infallible;
-use std::io::Read;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,6 +9,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::{block_in_place, spawn_blocking};
 use windlass_checkpoint::Content;
+use windlass_checkpoint::file_digest;
 use windlass_common::exit::Exit;
 use windlass_common::plan::{KEEP_ALL, Mode, Plan};
 use windlass_common::wire::{Moments, Status};
@@ -18,7 +18,6 @@ use windlass_study::{FinalModel, Gate, GateOptions, StudyDirectory, check_addres
 use windlass_transport::tunnel::WebCertificate;
 use windlass_transport::{CongestionControl, Identity, Limits};
 use windlass_worker::observer::{Observer, Seen};
-use xxhash_rust::xxh3::Xxh3;
 
 use super::description::Description;
 use super::progress::{Narrator, report_waits};
@@ -280,7 +279,7 @@ impl Server {
 
     async fn deliver(&self, again: &str, interrupts: &mut Interrupts) -> Outcome<()> {
         let path = self.directory.join(MODEL_FILE);
-        let digest = block_in_place(|| digest(&path))
+        let digest = block_in_place(|| file_digest(&path))
             .or_fail(Exit::Input, format!("could not read {}", path.display()))?;
         print(&format!("the study is complete; its model is {}\n", shell::path(&path)))?;
         self.gate.offer(FinalModel { path, digest });
@@ -307,12 +306,4 @@ fn everywhere(port: u16) -> SocketAddr {
         Ok(_) => (Ipv6Addr::UNSPECIFIED, port).into(),
         Err(_) => (Ipv4Addr::UNSPECIFIED, port).into(),
     }
-}
-
-fn digest(path: &Path) -> std::io::Result<String> {
-    let (mut file, mut hasher, mut buffer) = (std::fs::File::open(path)?, Xxh3::new(), vec![0; 1 << 20]);
-    while let count @ 1.. = file.read(&mut buffer)? {
-        hasher.update(&buffer[..count]);
-    }
-    Ok(format!("{:032x}", hasher.digest128()))
 }

@@ -1,0 +1,42 @@
+//! Holds the rows of a saved embedding table in memory, for predictions.
+
+use std::collections::HashMap;
+use std::io;
+use std::path::Path;
+
+use windlass_common::embedding::{Columns, RecordKind, TableSpec};
+
+use crate::TablesReader;
+
+/// The trained rows of a table.
+#[derive(Debug)]
+pub struct TrainedRows {
+    positions: HashMap<u64, usize>,
+    weights: Vec<f32>,
+    dim: usize,
+}
+
+impl TrainedRows {
+    /// `weights` has `dim` elements for each key.
+    pub fn new(keys: &[u64], weights: Vec<f32>, dim: usize) -> Self {
+        Self { positions: keys.iter().copied().zip(0..).collect(), weights, dim }
+    }
+
+    /// The row of a key, if it has been trained.
+    pub fn get(&self, key: u64) -> Option<&[f32]> {
+        self.positions.get(&key).map(|position| &self.weights[position * self.dim..][..self.dim])
+    }
+
+    /// Reads one table from a file of tables.
+    ///
+    /// # Errors
+    /// If the file is unreadable, or does not match `spec`.
+    pub fn read(path: &Path, spec: &TableSpec) -> io::Result<Self> {
+        let (table, mut columns) = (TablesReader::open(path)?.load(spec)?, Columns::default());
+        for records in table.records(RecordKind::Row) {
+            columns.extend(spec.layout(), RecordKind::Row, &records);
+            columns.optimizer_state.clear();
+        }
+        Ok(Self::new(&columns.ids, columns.weight, spec.dim as usize))
+    }
+}
