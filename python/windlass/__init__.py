@@ -11,7 +11,7 @@ from typing import Any
 from numpy.typing import ArrayLike
 
 from ._clients import train_clients
-from ._launcher import is_alone, rank, size, world_size
+from ._launcher import is_alone, rank, seed, size, world_size
 from ._loops import epochs, steps
 from ._mean import mean
 from ._notebook import load_ipython_extension
@@ -32,6 +32,7 @@ __all__ = [
     "log",
     "mean",
     "rank",
+    "seed",
     "shard",
     "size",
     "steps",

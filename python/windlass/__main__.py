@@ -10,6 +10,7 @@ import sys
 
 from . import _torchrun
 from ._launcher import Launcher, is_alone, launcher
+from ._session import session
 
 _USAGE = "usage: python -m windlass (SCRIPT | -m MODULE) [ARGUMENT]..."
 
@@ -44,20 +45,25 @@ def _run_script() -> None:
 def _install(link: Launcher | None) -> None:
     import torch
 
-    from .torch import _unchanged
+    from .torch._unchanged import Automatic
+
+    automatic = None if _torchrun.expects_process_group() else session.activate(Automatic)
 
     def before_process_group() -> None:
         if link is not None and _lacks_gpus(link):
             _torchrun.run_again("its process group needs all GPUs of the node")
-        if link is not None and _unchanged.has_guessed_length and not link.has_joined:
+        if (
+            link is not None
+            and automatic is not None
+            and automatic.has_guessed_length
+            and not link.has_joined
+        ):
             _torchrun.run_again("it got a partitioned len(loader) before it opened its process group")
 
-    if not _torchrun.expects_process_group():
-        _unchanged.install()
     if link is not None and torch.distributed.is_available():
         from .torch import _distributed
 
-        _distributed.before_substituting = before_process_group
+        _distributed.substitute_backends(before_process_group)
 
 
 def _lacks_gpus(link: Launcher) -> bool:

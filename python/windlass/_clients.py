@@ -11,7 +11,7 @@ from numpy.typing import ArrayLike
 
 from ._errors import refused, warn, with_hint
 from ._federation import discard_update
-from ._launcher import FEDERATED_MODES, launcher
+from ._launcher import launcher
 from ._layout import Arrays, Flat, FlatLayout
 from ._windlass import Client, Refused, RunEnded, WindlassError
 
@@ -114,7 +114,7 @@ def train_clients(
             values = values - sum(delta * np.float32(examples / total) for delta, examples in deltas)
         _check_finite(values, "the final model")
         return layout.unpack(values)
-    if connection.mode not in FEDERATED_MODES:
+    if not connection.is_federated:
         raise refused(
             f"train_clients() requires a federated mode, but the mode is `{connection.mode}`",
             hint="use `--mode fedavg`, `--mode fedbuff` or `--mode fedasync`",

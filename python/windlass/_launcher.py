@@ -18,10 +18,9 @@ from numpy.typing import NDArray
 from . import _errors, _exit, _watchdog
 from ._errors import refused, with_hint
 from ._federation import exit_after_study
+from ._hello import Hello
 from ._sources import record_user_modules
 from ._windlass import Client, Refused, StudyComplete, WindlassError
-
-FEDERATED_MODES = ("fedavg", "fedbuff", "fedasync")
 
 # The environment variable that holds the path of the launcher's socket.
 _SOCKET_VARIABLE = "WINDLASS"
@@ -29,7 +28,7 @@ _SOCKET_VARIABLE = "WINDLASS"
 _GRACE_SECONDS = 3
 
 
-class Launcher:
+class Launcher(Hello):
     """A Unix socket that carries lines of JSON, some of them followed by the parameters as float32."""
 
     def __init__(self, path: str) -> None:
@@ -48,67 +47,11 @@ class Launcher:
         self._writing = threading.RLock()
         self._process = os.getpid()
         hello = self._read()
+        super().__init__(**hello | {"directory": Path(hello["directory"])})
         self._start_watchdog()
-        self.rank: int = hello["rank"]
-        self.size: int = hello["size"]
-        self.seed: int = hello["seed"]
-        self.mode: str = hello["mode"]
-        self.is_evaluator: bool = hello["evaluates"]
-        # --sync-every, as either a number of steps or a time.
-        self.sync_every_steps: int | None = hello["every_steps"]
-        self.sync_every_seconds: int | None = hello["every_seconds"]
-        self.syncs_in_background: bool = hello["in_flight"] > 1
-        # The run directory, where a worker saves the state that it needs after a restart.
-        self.directory = Path(hello["directory"])
-        # Where a site of a federation saves the final model, if it does not share rank 0's directory.
-        self.model_copy: str | None = hello["model_copy"]
-        # In fedbuff and fedasync, `windlass compare` limits the updates of all clients to those of fedavg.
-        self.client_updates: int | None = hello["client_updates"]
-        # A run that began before plan format 4 keeps its variables, its strategy and its data order.
-        self.is_released_format: bool = hello["format"] < 4
-        # The strategy of a run that resumes.
-        self.share: str | None = hello["share"]
-        # The setting that rules out averaging gradients, if there is one.
-        self.averaging_obstacle: str | None = hello["averaging_obstacle"]
-        self.partition: str = hello["partition"]
-        # The number of data partitions. It exceeds `size` if more workers may join.
-        self.clients: int = hello["clients"]
-        self.is_elastic: bool = hello["is_elastic"]
-        self.is_compressed: bool = hello["is_compressed"]
-        # False with --no-overlap.
-        self.overlaps: bool = hello["overlaps"]
-        self.keeps_checkpoints: bool = hello["keeps_checkpoints"]
-        # Whether every push waits for one from each other worker.
-        self.is_lockstep: bool = hello["is_lockstep"]
-        # The model of --init-from, or the result of a finished run that this launch extends.
-        self.init_from: str | None = hello["init_from"]
-        self.extends: bool = hello["extends"]
-        # Whether this script has found that it cannot skip completed work.
-        self.starts_over: bool = hello["starts_over"]
-        # What torchrun would report about this node and this process.
-        self.local_rank: int = hello["local_rank"]
-        self.local_size: int = hello["local_size"]
-        self.restarts: int = hello["restarts"]
-        self.restarts_max: int = hello["restarts_max"]
-        self.name: str = hello["name"]
-        # The node's GPUs, if this worker sees only some of them.
-        self.all_gpus: str | None = hello["all_gpus"]
-        # Whether the run may start from the parameters of this process.
-        self.sends_parameters: bool = hello["sends_parameters"]
-        # Whether this process is a site of a study, and whether it only runs for `windlass describe`.
-        self.is_site: bool = hello["is_site"]
+        # Whether this process only runs for `windlass describe`.
         self.is_described = self.is_site and self.sends_parameters
         self.has_joined = False
-
-    @property
-    def is_federated(self) -> bool:
-        """Whether each worker trains as a federated client."""
-        return self.mode in FEDERATED_MODES
-
-    @property
-    def takes_local_steps(self) -> bool:
-        """Whether the run uses --sync-every."""
-        return self.sync_every_steps is not None or self.sync_every_seconds is not None
 
     @property
     def is_gone(self) -> bool:
@@ -315,5 +258,15 @@ def is_alone() -> bool:
 
 
 def seed() -> int:
-    """Returns the run's seed, which is the same on every worker."""
+    """Returns the run's seed, which is the same on every worker.
+
+    Returns:
+        The value of `--seed`, or 1 without the launcher.
+
+    Raises:
+        WindlassError: If the launcher that started the script has exited.
+
+    Example:
+        rng = np.random.default_rng([windlass.seed(), windlass.rank()])
+    """
     return worker_info().seed

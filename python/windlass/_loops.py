@@ -3,8 +3,9 @@
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from . import _objects, _session, _tree
+from . import _objects, _tree
 from ._errors import refused
+from ._session import session
 
 
 class _Range:
@@ -20,8 +21,8 @@ class _Range:
         return self._count
 
     def __iter__(self) -> Iterator[int]:
-        _session.check_single_process("steps" if self._counts_steps else "epochs")
-        strategy = _session.join_if_possible()
+        session.driver.check_call("steps" if self._counts_steps else "epochs")
+        strategy = session.join_if_possible()
         if strategy is None:
             yield from range(self._count)
             return

@@ -5,9 +5,9 @@ from typing import Any
 
 import numpy as np
 
-from . import _session
 from ._errors import refused
 from ._launcher import launcher_if_training
+from ._session import session
 
 
 def mean(value: Any, weight: float = 1) -> Any:
@@ -37,9 +37,9 @@ def mean(value: Any, weight: float = 1) -> Any:
     array = np.asarray(value, np.float64)
     if not weight >= 0:
         raise refused(f"mean() got weight={weight}", hint="pass a weight of at least 0")
-    _session.check_single_process("mean")
+    session.driver.check_call("mean")
     if launcher_if_training() is not None:
-        strategy = _session.latest() or _session.join_if_possible()
+        strategy = session.latest or session.join_if_possible()
         if strategy is None:
             raise refused(
                 "windlass.mean() was called before the script joined the run", hint="call it after join()"

@@ -12,6 +12,7 @@ from ._errors import refused, with_hint
 from ._launcher import launcher
 from ._layout import Arrays, Flat, flatten
 from ._replica import Kind, Named, Replica
+from ._session import session
 from ._strategies import Gradients, Strategy, choose
 
 
@@ -95,7 +96,7 @@ class Run:
                     hint="start it with `windlass train`, or update the arrays locally and call share()",
                 )
             return
-        if _session.current() is not None:
+        if session.current is not None:
             raise refused(
                 "a script can join a run only once, until it has finished that training",
                 hint="keep using the first join, or call finish() before you train again",

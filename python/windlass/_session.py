@@ -6,7 +6,7 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from . import _exit, _model_file, _partition, _random, _tree
 from ._connection import Connection, ServerOptimizer, restarting
@@ -23,45 +23,65 @@ from ._windlass import Refused, WindlassError
 
 _STRATEGIES: dict[str, type[Strategy]] = {"average": Average, "updates": Updates, "gradients": Gradients}
 
-# Joins the run on behalf of an unmodified script, if that has built its model.
-join_automatically: Callable[[], None] | None = None
-# Whether this process belongs to a `torchrun` job that acts as one worker.
-has_local_group = False
-# Reports metrics, if the script has opened a process group over the servers.
-log_as_rank: Callable[[dict[str, float]], None] | None = None
-_connection: Connection | None = None
-_latest: Strategy | None = None
+
+class Driver:
+    """The way in which a script takes part in its run. By default, it calls a `join` function."""
+
+    # Whether the script has opened a process group over the servers.
+    is_rank = False
+
+    def check_call(self, function: str) -> None:
+        """Raises `Refused` if the script cannot use this function of the package."""
+
+    def join_if_ready(self) -> None:
+        """Joins the run on behalf of an unmodified script, if that has built a new model."""
+
+    def log(self, metrics: dict[str, float]) -> None:
+        """Reports custom metrics."""
+        if (strategy := session.current) is not None:
+            strategy.replica.wait_for_steps()
+            strategy.log(metrics)
+
+    def deactivate(self) -> None:
+        """Called before another driver takes over."""
 
 
-def latest() -> Strategy | None:
-    """Returns the strategy of the latest training, which may be finished."""
-    return _latest
+D = TypeVar("D", bound=Driver)
 
 
-def current() -> Strategy | None:
-    """Returns the strategy of the training in progress."""
-    return None if _latest is None or _latest.is_finished else _latest
+class Session:
+    """A script's connection, its latest training, and its one active driver."""
+
+    def __init__(self) -> None:
+        self.driver = Driver()
+        self.connection: Connection | None = None
+        self.latest: Strategy | None = None
+
+    @property
+    def current(self) -> Strategy | None:
+        """The strategy of the training in progress."""
+        return None if self.latest is None or self.latest.is_finished else self.latest
+
+    def activate(self, kind: type[D], *args: Any) -> D:
+        """Replaces the driver with `kind(*args)`. Raises `Refused` if the two cannot be combined."""
+        if self.driver.is_rank:
+            self.driver.check_call("torch.join")
+        if kind.is_rank and self.latest is not None:
+            raise refused(
+                "the script opens a process group after Windlass has begun to train its model",
+                hint="call init_process_group() first, and remove any call to windlass.torch.join()",
+            )
+        self.driver.deactivate()
+        self.driver = driver = kind(*args)
+        return driver
+
+    def join_if_possible(self) -> Strategy | None:
+        """Like `current`, but first lets an unmodified script join."""
+        self.driver.join_if_ready()
+        return self.current
 
 
-def check_single_process(function: str) -> None:
-    """Raises `Refused` if this worker has several processes, which `function` would not keep in step."""
-    if log_as_rank is not None:
-        raise refused(
-            f"windlass.{function}() cannot be used in a script that has opened a process group",
-            hint="remove the call; such a script combines, averages and resumes with torch.distributed",
-        )
-    if has_local_group:
-        raise refused(
-            f"windlass.{function}() cannot be used in a worker that consists of several processes",
-            hint="use range() and torch.distributed instead",
-        )
-
-
-def join_if_possible() -> Strategy | None:
-    """Like `current`, but first lets an unmodified script join."""
-    if join_automatically is not None:
-        join_automatically()
-    return current()
+session = Session()
 
 
 def begin(
@@ -90,12 +110,11 @@ def begin(
         optimizer: What the servers run, if `share` is "gradients".
         resume: Whether completed work is skipped after a restart.
     """
-    global _connection, _latest
-    if log_as_rank is not None:
-        check_single_process("join")
+    if session.driver.is_rank:
+        session.driver.check_call("join")
     link = launcher()
     assert link is not None
-    if link.is_site and _latest is not None:
+    if link.is_site and session.latest is not None:
         raise refused(
             "a site can train only once, since the rounds of its study continue for the other sites",
             hint="use a single join() or fit(), and run any further training in a new study",
@@ -109,28 +128,30 @@ def begin(
     if validate is not None and link.mode not in ("fedavg", "fedbuff"):
         validate = None
         warn(f"validate= has no effect with `--mode {link.mode}`", hint="pass evaluate= for this mode")
-    if (previous := current()) is not None:
+    if (previous := session.current) is not None:
         previous.finish()
     starting_digest = _tree.digest(replica.read_all().values()) + replica.tables.digest()
-    if _connection is None:
-        _connection = _connect(replica, starting_digest, share, examples, evaluate, optimizer)
-    elif (share, optimizer) != (_connection.share, _connection.optimizer):
+    if (connection := session.connection) is None:
+        connection = _connect(link, replica, starting_digest, share, examples, evaluate, optimizer)
+        session.connection = connection
+    elif (share, optimizer) != (connection.share, connection.optimizer):
         raise refused(
             "a later training needs another strategy, or another optimizer on the servers, than the first",
             hint='pass share="updates" to every join()',
         )
-    training = 0 if _latest is None else _latest.progress.training + 1
+    training = 0 if session.latest is None else session.latest.progress.training + 1
     kind = Site if link.is_site else _STRATEGIES[share]
     if training == 0:
-        kind.load_restart_point(_connection, starting_digest, resume)
-    is_skipped = _connection.is_stopped or training < _connection.resumed_training
-    _latest = (Skipped if is_skipped else kind)(_connection, replica, training)
-    _latest.epoch_examples, _latest.validate = own_examples, validate
-    _latest.start()
-    return _latest
+        kind.load_restart_point(connection, starting_digest, resume)
+    is_skipped = connection.is_stopped or training < connection.resumed_training
+    strategy = session.latest = (Skipped if is_skipped else kind)(connection, replica, training)
+    strategy.epoch_examples, strategy.validate = own_examples, validate
+    strategy.start()
+    return strategy
 
 
 def _connect(
+    link: Launcher,
     replica: Replica,
     starting_digest: str,
     share: str,
@@ -138,8 +159,6 @@ def _connect(
     evaluate: Callable[[], Any] | None,
     optimizer: ServerOptimizer | None,
 ) -> Connection:
-    link = launcher()
-    assert link is not None
     variables = Variables(replica, share, link.is_released_format)
     if link.init_from is not None:
         _load_initial_model(link, replica, variables, Path(link.init_from))
@@ -238,9 +257,9 @@ def _serve_evaluations(
 
 def _start_over_if_skipping(error: str) -> None:
     """Skipped epochs are empty, which scripts do not expect: a mean loss, for example, divides by zero."""
-    if _connection is not None and _connection.is_skipping:
-        _connection.start_over(f"the script failed while it skipped completed work ({error})")
-    if (strategy := current()) is not None and strategy.progress.follows_empty_epoch:
+    if (connection := session.connection) is not None and connection.is_skipping:
+        connection.start_over(f"the script failed while it skipped completed work ({error})")
+    if (strategy := session.current) is not None and strategy.progress.follows_empty_epoch:
         strategy.connection.start_over(
             f"the script failed after it resumed at the end of an epoch ({error})",
             hint="make the code after the batches work for an epoch without any",
@@ -249,12 +268,12 @@ def _start_over_if_skipping(error: str) -> None:
 
 def _leave(process: int) -> None:
     """Finishes the last training and leaves the run. The other workers wait until this has happened."""
-    connection = _connection
+    connection = session.connection
     # Without its launcher, a worker leaves like any failed node. Aborting would end the run for the others.
     if connection is None or os.getpid() != process or connection.launcher.is_gone or connection.has_left:
         return
     try:
-        if (strategy := current()) is not None and _exit.failure is not None:
+        if (strategy := session.current) is not None and _exit.failure is not None:
             return connection.abort(_exit.failure)
         if strategy is not None:
             strategy.finish()
@@ -285,11 +304,7 @@ def log(**metrics: float) -> None:
     Example:
         windlass.log(reward=12.5, grad_norm=0.3)
     """
-    if log_as_rank is not None:
-        log_as_rank({name: float(value) for name, value in metrics.items()})
-    elif (strategy := current()) is not None:
-        strategy.replica.wait_for_steps()
-        strategy.log({name: float(value) for name, value in metrics.items()})
+    session.driver.log({name: float(value) for name, value in metrics.items()})
 
 
 _random.seed_unseeded_builtins()

@@ -15,6 +15,8 @@ pub(super) struct Curve {
     /// When the first point was made, and when the next may be.
     times: Option<(Time, Time)>,
     pushes: u64,
+    /// Scripts report NaN for a push whose loss is unknown.
+    pushes_with_loss: u64,
     loss: f64,
     staleness: f64,
 }
@@ -23,7 +25,10 @@ impl Curve {
     pub(super) fn add(&mut self, record: &Record) {
         if let (Outcome::Applied { staleness, .. }, 1..) = (record.outcome, record.examples) {
             self.pushes += 1;
-            self.loss += f64::from(record.loss);
+            if !record.loss.is_nan() {
+                self.pushes_with_loss += 1;
+                self.loss += f64::from(record.loss);
+            }
             self.staleness += staleness as f64;
         }
     }
@@ -42,15 +47,15 @@ impl Curve {
         let first = self.times.map_or(now, |(first, _)| first);
         let times = Some((first, Time(now.0 + (now.0 - first.0) / PARTS)));
         let sums = std::mem::replace(self, Self { times, ..Self::default() });
-        let mean = |sum: f64| Some(sum / sums.pushes as f64).filter(|mean| mean.is_finite());
+        let mean = |sum: f64, count: u64| Some(sum / count as f64).filter(|mean| mean.is_finite());
         let goal = plan.goal();
         CurvePoint {
             steps: status.steps,
             examples: status.examples.0,
             examples_wasted: 0,
             wire_bytes: status.meter.wire_up + status.meter.wire_down,
-            loss: mean(sums.loss),
-            staleness: mean(sums.staleness),
+            loss: mean(sums.loss, sums.pushes_with_loss),
+            staleness: mean(sums.staleness, sums.pushes),
             rate: Some(plan.schedule.rate(goal.position(Step(status.rounds), status.examples), goal.total())),
         }
     }

@@ -130,7 +130,7 @@ class Pushing(Strategy):
             )
         elif self.step and self.progress.training == 0 and launcher.mode != "fedavg":
             # Without a record, assume one batch per optimizer step.
-            steps = self.step * (launcher.sync_every_steps or 1)
+            steps = self.step * (launcher.every_steps or 1)
             self.progress.batches_to_skip, steps = self._local.load_bookmark(self.step) or (steps, steps)
             self.replica.load_released_state(self._local.released_optimizer_file, steps)
 

@@ -152,7 +152,7 @@ class Updates(Pushing):
             is_ended_by_script = self.progress.is_in_epoch or loop is not None and not loop.counts_steps
             is_ended_by_script = is_ended_by_script and not self.replica.is_copy
             return not is_ended_by_script and 0 < self.epoch_examples <= self._local_examples
-        steps, seconds = self.launcher.sync_every_steps, self.launcher.sync_every_seconds
+        steps, seconds = self.launcher.every_steps, self.launcher.every_seconds
         if seconds is not None:
             return time.monotonic() - self._last_sync >= seconds
         return self._local_steps >= (steps or 1)

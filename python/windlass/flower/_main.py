@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from .._errors import refused
-from .._launcher import FEDERATED_MODES, launcher
+from .._launcher import launcher
 from .._windlass import WindlassError
 from ._evaluator import report_evaluations
 
@@ -49,7 +49,7 @@ def _check_flower_version() -> None:
 
 def _run(directory: Path, clients: int, overrides: str) -> None:
     connection = launcher()
-    if connection is not None and connection.mode not in FEDERATED_MODES:
+    if connection is not None and not connection.is_federated:
         raise refused(
             f"a Flower app requires a federated mode, but the mode is `{connection.mode}`",
             hint="use `--mode fedavg`, `--mode fedbuff` or `--mode fedasync`",

@@ -12,6 +12,7 @@ from .._batches import own_batches
 from .._errors import note, refused
 from .._launcher import Launcher
 from .._replica import Kind, Named
+from .._session import session
 from .._strategies import Average, Updates, choose
 from ._exchange import Exchange
 from ._replica import TreeReplica, digest
@@ -35,7 +36,7 @@ class Training:
         validate: Callable[[Any], Any] | None,
     ) -> None:
         self.exchange: Exchange | None = None
-        if (previous := _session.current()) is not None:
+        if (previous := session.current) is not None:
             previous.replica.wait_for_steps()
         self._replica = replica = TreeReplica(params, self._wait)
         self._initial: Named | None = replica.copy_floats()

@@ -12,6 +12,7 @@ from .._errors import warn
 from .._launcher import launcher, world_size
 from .._progress import Cursor
 from .._replica import Kind
+from .._session import session
 from .._strategies import Average, choose
 from . import _backends, _callbacks, _data, _internals, _metrics, _preprocessing, _validation
 from ._internals import replaced
@@ -117,7 +118,7 @@ class _Fit:
         self._changes.enter_context(replaced(self._source.iterator, _enumerate_iterator=self._steps))
 
     def _join(self, batch_size: int, evaluate: Evaluate, fit: Mapping[str, Any]) -> None:
-        link, model, earlier = launcher(), self._model, _session.latest()
+        link, model, earlier = launcher(), self._model, session.latest
         assert link is not None
         _backends.build(model, self._source.iterator._get_iterator)
         self._replica = replica = KerasReplica(model, None if earlier is None else earlier.replica)

@@ -8,8 +8,10 @@ import torch
 
 from .. import _random
 from .._launcher import is_alone, rank
-from . import _group, _hooks, _join, _registry, _schedules, _unchanged
+from .._session import session
+from . import _group, _observer
 from ._embedding import Embedding, EmbeddingBag
+from ._join import Joined, Request
 from ._load import load
 
 __all__ = ["Embedding", "EmbeddingBag", "finish", "join", "load", "no_sync"]
@@ -83,7 +85,6 @@ def join(
     """
     if is_alone():
         return loader
-    _unchanged.is_disabled = True
     models = _as_list(model)
 
     @torch.no_grad()
@@ -105,8 +106,8 @@ def join(
             for module, is_training in modes:
                 module.training = is_training
 
-    return _join.begin(
-        _join.Request(
+    return session.activate(Joined).begin(
+        Request(
             models,
             _as_list(optimizer),
             loader,
@@ -147,7 +148,7 @@ def finish(model: torch.nn.Module | Sequence[torch.nn.Module]) -> bool:
         if windlass.torch.finish(model):
             torch.save(model.state_dict(), "model.pt")
     """
-    _join.finish()
+    _observer.driver().finish_training()
     return is_alone() or not _group.is_follower() and rank() == 0
 
 
@@ -167,7 +168,7 @@ def no_sync() -> Iterator[None]:
         loss_fn(model(x2), y2).backward()
         optimizer.step()
     """
-    training = _hooks.current()
+    training = _observer.driver().training
     if training is None:
         yield
         return
@@ -180,9 +181,7 @@ def no_sync() -> Iterator[None]:
 
 if not is_alone():
     _random.seed_unseeded_torch()
-    _registry.install()
-    _hooks.install()
-    _schedules.install()
+    _observer.install()
 if torch.distributed.is_available():
     from . import _distributed
 

@@ -9,12 +9,14 @@ import torch
 from torch.optim import Optimizer
 
 from .._batches import Batch
+from .._errors import warn
 from .._strategies import Average
-from . import _registry
+from . import _compat, _registry
 from ._early import EarlySending, gradient_state, has_changed
 from ._exchange import Exchange
 from ._replica import TorchReplica
-from ._training import Closure, Training
+from ._steps import Closure
+from ._training import Training
 
 
 class AverageTraining(Training):
@@ -65,7 +67,15 @@ class AverageTraining(Training):
         super().on_batch(loader, batch)
 
     def backward(self, run_backward: Callable[[], None], roots: Any, loss: float | None) -> None:
+        if not self.strategy.progress.steps and self.strategy.launcher.size > 1 and _compat.is_summed(roots):
+            warn(
+                'the loss has reduction="sum", but gradients are averaged over the workers, so they are '
+                "smaller than those of the joined batch",
+                hint='use reduction="mean", or multiply the loss by windlass.world_size()',
+            )
         self.strategy.prepare()
+        self.steps.before_backward()
+        reported = self.steps.loss_before_step(loss)
         parameters = self.replica.parameters().values()
         before = [gradient_state(parameter) for parameter in parameters]
         is_local = self.is_accumulating and all(batch.is_even for batch in self._current_batches())
@@ -74,16 +84,17 @@ class AverageTraining(Training):
             run_backward()
         else:
             exchange = self._early.run(
-                run_backward, roots, self._trained(), lambda: self._begin(self._weight(), loss)
+                run_backward, roots, self._trained(), lambda: self._begin(self._weight(), reported)
             )
         if exchange is None and not any(map(has_changed, parameters, before)):
             return
-        self._loss, self._has_used_batches = loss, True
+        self._has_used_batches = True
         if is_local:
             self.strategy.before_step()
             self._has_local_gradients = True
         else:
-            self._finish(exchange or self._begin(self._weight(), loss))
+            self._finish(exchange or self._begin(self._weight(), reported))
+        self.steps.on_backward(loss)
 
     def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
         self.strategy.before_step()
@@ -105,6 +116,7 @@ class AverageTraining(Training):
         return torch.full_like(loss.detach(), mean) if isinstance(loss, torch.Tensor) else mean
 
     def after_step(self, optimizer: Optimizer) -> None:
+        self.steps.on_optimizer_step(optimizer)
         self._stepped.add(optimizer)
         self._count_step(optimizer)
         self.strategy.after_step(0)
@@ -115,10 +127,11 @@ class AverageTraining(Training):
 
     def _begin(self, weight: int, loss: float | None) -> Exchange:
         self.check_structure()
-        return Exchange(self.strategy, list(self._trained().values()), weight, self.take_examples(), loss)
+        parameters = list(self._trained().values())
+        return Exchange(self.strategy, parameters, weight, self.steps.take_examples(), loss)
 
     def _exchange(self, weight: int) -> None:
-        self._finish(self._begin(weight, self._loss))
+        self._finish(self._begin(weight, self.steps.loss_before_step()))
 
     def _finish(self, exchange: Exchange) -> None:
         optimizers = [o for o in self.replica.state.optimizers() if o in self._stepped]

@@ -14,11 +14,13 @@ from .._batches import Epoch, StreamEpoch, deliver
 from .._errors import refused, warn
 from .._launcher import rank, worker_info, world_size
 from .._progress import Cursor
-from . import _group, _hooks
 from ._average import AverageTraining
 from ._epochs import Fetcher, IndexEpoch
+from ._group import Follower
+from ._observer import driver
 from ._order import Batching, Division, division_of, has_indices, length_of, total_if_sharded
-from ._stream import every_nth, examples_in
+from ._steps import examples_in
+from ._stream import every_nth
 from ._training import Training
 
 
@@ -60,7 +62,7 @@ class PartitionedLoader:
     def __len__(self) -> int:
         if not torch.is_grad_enabled():
             return len(self.original)
-        if (training := _hooks.current()) is not None:
+        if (training := driver().training) is not None:
             self._averages = training.strategy.averages
         length = self.own_length(self._averages)
         return self._padded_lengths.get(length, length)
@@ -80,11 +82,11 @@ class PartitionedLoader:
         return len(range(0 if averages else rank(), len(self.original), world_size()))
 
     def __iter__(self) -> Iterator[Any]:
-        training, follower = _hooks.current(), _group.follower
-        if not torch.is_grad_enabled() or training is None and follower is None:
+        training, follower = driver().training, driver().follower
+        if not torch.is_grad_enabled():
             return self.read_all()
         if training is None:
-            return self._follow()
+            return self.read_all() if follower is None else self._follow(follower)
         # The script may still hold the iterator of an epoch that it has abandoned.
         if self._latest is not None and (previous := self._latest()) is not None:
             previous.abandon()
@@ -125,10 +127,8 @@ class PartitionedLoader:
         rest = self._batching.select(order, ~np.isin(order.indices, epoch.steps[0].indices))
         return self._fetcher.load([rest[batch] for batch in range(len(rest))])
 
-    def _follow(self) -> Iterator[Any]:
+    def _follow(self, follower: Follower) -> Iterator[Any]:
         """Yields the same batch numbers as the leader of this worker's process group."""
-        follower = _group.follower
-        assert follower is not None
         if (start := follower.receive()) is None:
             return
         epoch, completed = start
@@ -211,7 +211,6 @@ def _train(loader: PartitionedLoader, training: Training, completed: list[int]) 
                 epoch, cursor = opened[0]
                 if training.leader is not None and not delivered:
                     training.leader.synchronize((cursor.epoch, epoch.completed))
-                _hooks.forget_failed_step()
                 training.on_batch(key, batch)
                 delivered += 1
                 yield batch.data
@@ -233,7 +232,8 @@ def _train(loader: PartitionedLoader, training: Training, completed: list[int]) 
     finally:
         training.batches.pop(key, None)
         if opened and not opened[0][1].has_trained:
-            training.on_untrained_epoch()
+            # No step has used these examples.
+            training.steps.take_examples()
     training.unpartitioned_loops += 1
     try:
         yield from loader.read_rest(opened[0][0])

@@ -9,7 +9,8 @@ import torch
 from torch.autograd.function import BackwardCFunction
 
 from .._errors import refused
-from ._exchange import Exchange, owns_memory
+from ._compat import may_have_gradient_hooks, owns_memory, version_of
+from ._exchange import Exchange
 
 # A smaller model is exchanged in one or two chunks, so there is nothing to overlap.
 ELEMENTS_MIN = 1 << 18
@@ -46,7 +47,7 @@ class EarlySending:
         """
         is_small = sum(parameter.numel() for parameter in parameters.values()) <= ELEMENTS_MIN
         # A hook of the script may modify a gradient through `data`, which leaves no trace.
-        if not self._is_enabled or is_small or any(map(_has_hooks, parameters.values())):
+        if not self._is_enabled or is_small or any(map(may_have_gradient_hooks, parameters.values())):
             run_backward()
             return None
         names, tensors = list(parameters), list(parameters.values())
@@ -108,7 +109,7 @@ class _Backward:
 
 def gradient_state(parameter: torch.Tensor) -> GradientState:
     """Returns what `has_changed` compares a parameter's gradient with."""
-    return parameter.grad, 0 if parameter.grad is None else parameter.grad._version
+    return parameter.grad, 0 if parameter.grad is None else version_of(parameter.grad)
 
 
 def has_changed(parameter: torch.Tensor, state: GradientState) -> bool:
@@ -133,7 +134,3 @@ def _unreachable(roots: Any, parameters: Sequence[torch.Tensor]) -> set[int]:
         seen |= following
         pending += following
     return {index for index, parameter in enumerate(parameters) if id(parameter) not in reached}
-
-
-def _has_hooks(parameter: torch.Tensor) -> bool:
-    return bool(getattr(parameter, "_post_accumulate_grad_hooks", None))

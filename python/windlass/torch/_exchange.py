@@ -7,14 +7,13 @@ import torch
 
 from .._layout import Flat
 from .._strategies import Average
+from ._compat import owns_memory
 from ._overlap import gradient_of
 
 # What a worker has for a parameter.
 _NONE, _DENSE, _SPARSE = range(3)
 # The worker's weight, which follows those in its note.
 _WEIGHT = struct.Struct("<Q")
-# The references to a storage that only one tensor uses: that tensor, and the Python object that is asked.
-_EXCLUSIVE_USE_COUNT = 2
 
 
 class Exchange:
@@ -75,19 +74,6 @@ class Exchange:
                 piece = piece.clone() if piece.data_ptr() == gradient.data_ptr() else piece
             self._pieces.append(piece)
         return [piece.numpy() for piece in self._pieces[first:]]
-
-
-def owns_memory(gradient: torch.Tensor) -> bool:
-    """Whether no other tensor uses the memory of a gradient.
-
-    Autograd may store a view as the gradient, whose memory then also belongs to the gradient of another
-    parameter or of an activation. PyTorch has no public way to find out.
-    """
-    use_count = getattr(torch._C, "_storage_Use_Count", None)
-    if use_count is None or type(gradient) is not torch.Tensor or gradient.layout != torch.strided:
-        return False
-    storage = gradient.untyped_storage()
-    return bool(use_count(storage._cdata) <= _EXCLUSIVE_USE_COUNT)
 
 
 def _owns_flat_memory(gradient: torch.Tensor) -> bool:

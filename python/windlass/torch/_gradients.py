@@ -8,11 +8,12 @@ from torch.optim import Optimizer
 from .._errors import refused, warn
 from .._strategies import Gradients
 from .._strategies.choice import USE_UPDATES
-from . import _row_steps
+from . import _patches, _row_steps
 from ._optim import Hyperparameters
 from ._overlap import Overlap, gradient_of
 from ._replica import TorchReplica
-from ._training import Closure, Training
+from ._steps import Closure
+from ._training import Training
 
 
 class GradientsTraining(Training):
@@ -37,16 +38,7 @@ class GradientsTraining(Training):
             optimizer.register_state_dict_pre_hook(self._on_state_read),
             optimizer.register_load_state_dict_pre_hook(self._on_state_load),
         ]
-
-        def step(closure: Closure | None = None) -> Any:
-            return self._step(closure)
-
-        # Otherwise a scheduler would try to wrap step() to set a flag, which works only on a bound method.
-        step._wrapped_by_lr_sched = True  # type: ignore[attr-defined]
-        # Otherwise GradScaler would rely on a fused optimizer to unscale the gradients.
-        replaced = {"step": step, "_step_supports_amp_scaling": False}
-        self._original = {name: vars(optimizer).get(name) for name in replaced}
-        vars(optimizer).update(replaced)
+        self._restore_step = _patches.replace_step(optimizer, self._step)
 
     def _parameters(self) -> dict[str, torch.Tensor]:
         return {
@@ -88,24 +80,23 @@ class GradientsTraining(Training):
                 f"{unused} has no gradient, but the servers still apply weight decay and momentum to it",
                 hint=f"to skip it as PyTorch does, {USE_UPDATES}",
             )
+        self.steps.on_optimizer_step(self._optimizer)
         if self._overlap is None:
             gradients = {name: gradient_of(p).numpy() for name, p in parameters.items()}
-            self.strategy.push(gradients, self.take_examples(), lr, self._loss)
+            self.strategy.push(gradients, self.steps.take_examples(), lr, self.steps.loss)
         else:
             self._begin_overlapped_push(lr)
             self._overlap.complete()
             self._overlapped_lr = None
-            self.strategy.push(self._flat, self.take_examples(), lr, self._loss)
+            self.strategy.push(self._flat, self.steps.take_examples(), lr, self.steps.loss)
         _row_steps.after_step()
-        # Schedulers check this flag to see whether the optimizer has stepped.
-        self._optimizer._opt_called = True  # type: ignore[attr-defined]
         self._count_step(self._optimizer)
         return loss
 
     def _send_from(self, parameter: int) -> None:
         lr = self._hyperparameters.current_lr()
         self._begin_overlapped_push(lr)
-        self.strategy.push_from(parameter, self._flat, max(self._uncounted_examples, 1), lr)
+        self.strategy.push_from(parameter, self._flat, self.steps.examples or 1, lr)
 
     def _begin_overlapped_push(self, lr: float) -> None:
         if self._overlapped_lr is None:
@@ -126,8 +117,5 @@ class GradientsTraining(Training):
                 hook.remove()
             if self._overlap is not None:
                 self._overlap.remove()
-            for name, value in self._original.items():
-                del vars(self._optimizer)[name]
-                if value is not None:
-                    setattr(self._optimizer, name, value)
+            self._restore_step()
         super().finish()

@@ -11,9 +11,6 @@ from .._launcher import WorkerInfo, follow, worker_info
 from .._strategies import Strategy
 from ._replica import TorchReplica
 
-# This process's part in its group, if it is not the leader and is training.
-follower: "Follower | None" = None
-
 
 def has_peers() -> bool:
     """Whether the default group, within which PyTorch averages gradients, has other processes."""

@@ -1,4 +1,4 @@
-"""Begins the training of PyTorch models: chooses the strategy, and sets up the loader and the hooks."""
+"""The driver of a script that calls `windlass.torch.join`."""
 
 import dataclasses
 from collections.abc import Callable
@@ -10,15 +10,18 @@ from torch.optim import Optimizer
 from .. import _partition, _session
 from .._errors import note, refused, warn
 from .._launcher import Launcher, launcher
+from .._session import session
 from .._strategies import Average, Gradients, choose
-from . import _group, _hooks, _row_optim
+from . import _compat, _group, _row_optim
 from ._average import AverageTraining
 from ._data import PartitionedLoader
 from ._gradients import GradientsTraining
+from ._observer import TorchDriver
 from ._optim import server_equivalent
 from ._order import Division
 from ._replica import TorchReplica
 from ._schedules import ScheduleCheck
+from ._steps import Closure, loss_of
 from ._table_module import TableModule
 from ._training import Training
 
@@ -44,41 +47,95 @@ class Request:
     labels: Any = None
 
 
-def begin(request: Request) -> PartitionedLoader | None:
-    """Finishes any earlier training, begins a new one, and returns its loader."""
-    if _session.log_as_rank is not None:
-        _session.check_single_process("torch.join")
-    finish()
-    _check(request)
-    _check_tables(request)
-    _session.has_local_group = _group.has_peers()
-    if _group.is_follower():
-        is_federated = _group.introduce()
-        _group.follower = _group.Follower(
-            TorchReplica(request.models, request.optimizers, request.buffers), request.optimizers
+class Joined(TorchDriver):
+    """Passes PyTorch's events on to the training that it has begun."""
+
+    _training: Training | None = None
+    # Whether this process belongs to a `torchrun` job that acts as one worker.
+    _has_local_group = False
+
+    @property
+    def training(self) -> Training | None:
+        return None if self._training is None or self._training.strategy.is_finished else self._training
+
+    def begin(self, request: Request) -> PartitionedLoader | None:
+        """Begins a training, and returns its loader."""
+        _check(request)
+        _check_tables(request)
+        self._has_local_group = _group.has_peers()
+        if _group.is_follower():
+            is_federated = _group.introduce()
+            self.follower = _group.Follower(
+                TorchReplica(request.models, request.optimizers, request.buffers), request.optimizers
+            )
+            return _partitioned(request, is_federated)
+        link = launcher()
+        assert link is not None
+        _compat.warn_if_untested()
+        if _group.has_peers():
+            _group.introduce(link.is_evaluator, link.is_federated)
+        replica = TorchReplica(
+            request.models, request.optimizers, request.buffers, request.schedulers, link.is_released_format
         )
-        return _partitioned(request, is_federated)
-    link = launcher()
-    assert link is not None
-    if _group.has_peers():
-        _group.introduce(link.is_evaluator, link.is_federated)
-    replica = TorchReplica(
-        request.models, request.optimizers, request.buffers, request.schedulers, link.is_released_format
-    )
-    _row_optim.configure(replica.table_modules, replica.state.optimizers())
-    if link.rank == 0 and not link.is_evaluator:
-        _note_sparse_embeddings(request.models)
-    loader = _partitioned(request, link.is_federated)
-    training = _start(request, link, replica, loader)
-    if loader is not None:
-        loader.count_fillers(training)
-    if loader is not None and loader.division is not Division.OWN and link.size > 1:
-        training.schedule_check = ScheduleCheck.for_loader(loader.original, request.optimizers)
-    if _group.has_peers():
-        training.leader = _group.Leader(training.strategy, replica)
-        training.leader.synchronize()
-    _hooks.activate(training)
-    return loader
+        _row_optim.configure(replica.table_modules, replica.state.optimizers())
+        if link.rank == 0 and not link.is_evaluator:
+            _note_sparse_embeddings(request.models)
+        loader = _partitioned(request, link.is_federated)
+        training = _start(request, link, replica, loader)
+        if loader is not None:
+            loader.count_fillers(training)
+        if loader is not None and loader.division is not Division.OWN and link.size > 1:
+            training.schedule_check = ScheduleCheck.for_loader(loader.original, request.optimizers)
+        if _group.has_peers():
+            training.leader = _group.Leader(training.strategy, replica)
+            training.leader.synchronize()
+        self._training = training
+        return loader
+
+    def finish_training(self) -> None:
+        if self.follower is not None:
+            follower, self.follower = self.follower, None
+            follower.finish()
+        elif self.training is not None:
+            self.training.finish()
+
+    def deactivate(self) -> None:
+        self.finish_training()
+
+    def check_call(self, function: str) -> None:
+        if self._has_local_group:
+            raise refused(
+                f"windlass.{function}() cannot be used in a worker that consists of several processes",
+                hint="use range() and torch.distributed instead",
+            )
+
+    def backward(self, run_backward: Callable[[], None], roots: Any) -> None:
+        self.join_if_ready()
+        if (training := self.training) is None:
+            return run_backward()
+        training.backward(run_backward, roots, loss_of(roots))
+        training.manual_update_check.on_backward()
+
+    def load_state_dict(self, load: Callable[[], Any], module: nn.Module) -> Any:
+        result, training = load(), self.training
+        if training is not None and (names := training.replica.names_in(module, result.missing_keys)):
+            training.on_load(names)
+        return result
+
+    def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
+        if (training := self.training) is None or not training.nested_steps:
+            self.join_if_ready()
+            if (training := self.training) is None or not training.trains(optimizer):
+                return None
+            closure = training.before_step(optimizer, closure)
+        training.nested_steps += 1
+        return closure
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        if (training := self.training) is not None and training.nested_steps:
+            training.nested_steps -= 1
+            if not training.nested_steps:
+                training.after_step(optimizer)
 
 
 def _partitioned(request: Request, is_federated: bool) -> PartitionedLoader | None:
@@ -109,7 +166,7 @@ def _check(request: Request) -> None:
 
 def _check_tables(request: Request) -> None:
     has_tables = any(isinstance(m, TableModule) for model in request.models for m in model.modules())
-    if (earlier := _session.latest()) is not None and (has_tables or earlier.replica.tables):
+    if (earlier := session.latest) is not None and (has_tables or earlier.replica.tables):
         raise refused(
             "a script with embedding tables can train only one model, with a single join()",
             hint="continue in the same training, or start a new run with `--init-from RUN`",
@@ -165,12 +222,3 @@ def _start(
     if isinstance(strategy, Gradients):
         return GradientsTraining(strategy, replica, request.optimizers[0], request.overlap)
     return Training(strategy, replica)
-
-
-def finish() -> None:
-    """Finishes the training in progress, if there is one."""
-    if _group.follower is not None:
-        follower, _group.follower = _group.follower, None
-        follower.finish()
-    elif (training := _hooks.current()) is not None:
-        training.finish()

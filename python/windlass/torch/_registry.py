@@ -1,37 +1,33 @@
 """Keeps track of the optimizers, schedulers, gradient scalers and loaders that a script creates."""
 
 import gc
+import itertools
 import weakref
 from typing import Any, TypeVar
 
 import torch
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils.data import DataLoader
+
+from . import _compat, _patches
 
 T = TypeVar("T")
 
-_KINDS: tuple[type, ...] = (torch.optim.Optimizer, LRScheduler, torch.amp.GradScaler, DataLoader)
+_KINDS = tuple(patch.owner for patch in _patches.CREATION)
 # The live objects, in the order of their creation.
 _objects = {kind: weakref.WeakValueDictionary[int, Any]() for kind in _KINDS}
-_created = 0
+_numbers = itertools.count()
 
 
 def install() -> None:
-    """Starts recording. `__new__` is the only method that all subclasses and all copies go through."""
+    """Records the objects that exist, and all that are created from now on."""
     for found in scan(_KINDS):
         _record(found)
-
-    def create(cls: type, *_: Any, **__: Any) -> Any:
-        return _record(object.__new__(cls))
-
-    for kind in _KINDS:
-        kind.__new__ = staticmethod(create)  # type: ignore[assignment, method-assign]
+    for patch in _patches.CREATION:
+        patch.install(lambda allocate, cls, /, *_, **__: _record(allocate(cls)))
 
 
 def _record(value: T) -> T:
-    global _created
-    kind = next(kind for kind in _KINDS if isinstance(value, kind))
-    _objects[kind][_created], _created = value, _created + 1
+    _objects[next(kind for kind in _KINDS if isinstance(value, kind))][next(_numbers)] = value
     return value
 
 
@@ -55,7 +51,7 @@ def schedulers_of(optimizer: torch.optim.Optimizer) -> list[LRScheduler]:
     found = [
         scheduler for scheduler in live(LRScheduler) if getattr(scheduler, "optimizer", None) is optimizer
     ]
-    parts = {id(part) for scheduler in found for part in getattr(scheduler, "_schedulers", ())}
+    parts = {id(part) for scheduler in found for part in _compat.parts_of(scheduler)}
     return [scheduler for scheduler in found if id(scheduler) not in parts]
 
 

@@ -13,11 +13,10 @@ from .._errors import refused, warn
 from .._replica import HostBytes, Kind, Named, Replica
 from .._tables import Tables
 from . import _registry
+from ._compat import COMPILED_PREFIX
 from ._state import TrainingState
 from ._table_module import TableModule, without_rows
 
-# torch.compile puts this before every name.
-_COMPILED = "_orig_mod."
 # A sample has up to this many elements from each of up to this many parameters.
 _SAMPLE_SIZE = 8
 _NUMPY_FLOATS = (torch.float16, torch.float32, torch.float64, torch.complex64, torch.complex128)
@@ -72,7 +71,7 @@ class TorchReplica(Replica):
             prefix = f"{index}." if len(self.modules) > 1 else ""
             found = getattr(module, method)(**options)
             for name, value in found.items() if isinstance(found, Mapping) else found:
-                yield prefix + (name.replace(_COMPILED, "") if self._strips_names else name), value
+                yield prefix + (name.replace(COMPILED_PREFIX, "") if self._strips_names else name), value
 
     def parameters(self) -> dict[str, torch.Tensor]:
         """Returns each parameter once, also if it is tied."""
@@ -191,7 +190,7 @@ class TorchReplica(Replica):
 
 def uncompiled(module_name: str) -> str:
     """Returns the name that a module would have without `torch.compile`."""
-    return f"{module_name}.".replace(_COMPILED, "").removesuffix(".")
+    return f"{module_name}.".replace(COMPILED_PREFIX, "").removesuffix(".")
 
 
 def to_numpy(tensor: torch.Tensor) -> NDArray[Any]:

@@ -16,11 +16,11 @@ import torch
 from .._errors import refused
 from .._table import Ids, Rows
 from .._windlass import sum_duplicates
+from ._compat import NO_BACKWARD_PASS, backward_pass_id
 
 # The second element of a proxy's gradient relative to the first. It adds only 5e-7 to the norm.
 _RATIO = 2.0**-10
 _NO_ROWS = Rows(np.empty(0, np.int64), np.empty(0, np.float32))
-_OUTSIDE_BACKWARD = -1
 
 
 class RowGradients:
@@ -49,18 +49,18 @@ class RowGradients:
         if self._hooked != id(proxy):
             self._hooked = id(proxy)
             proxy.register_post_accumulate_grad_hook(self._accumulate)  # type: ignore[no-untyped-call]
-        if _backward_pass() == _OUTSIDE_BACKWARD:
+        if backward_pass_id() == NO_BACKWARD_PASS:
             self._incoming.clear()
 
     def add(self, ids: Ids, gradients: np.ndarray) -> None:
         """Called during a backward pass, with the gradient of one lookup."""
         rows = Rows(*sum_duplicates(ids, gradients.reshape(-1), self._dim))
-        self._incoming.setdefault(_backward_pass(), []).append(rows)
+        self._incoming.setdefault(backward_pass_id(), []).append(rows)
 
     def _accumulate(self, proxy: torch.Tensor) -> None:
         # Lookups pass zeros to the proxy, so its gradient is still as the script has left it.
         self.follow(proxy)
-        self._own = self._sum([self._own, *self._incoming.pop(_backward_pass(), [])])
+        self._own = self._sum([self._own, *self._incoming.pop(backward_pass_id(), [])])
         values = self._own.values
         norm = abs(self._averaged_norm) + math.sqrt(np.einsum("i,i", values, values, dtype=np.float64))
         # A gradient of zero could not be told from one that has been cleared.
@@ -120,8 +120,3 @@ def scaled(rows: Rows, factor: float) -> Rows:
     # Loss scaling overflows on purpose.
     with np.errstate(all="ignore"):
         return Rows(rows.ids, rows.values * np.float32(factor))
-
-
-def _backward_pass() -> int:
-    """Identifies the backward pass in progress. Reentrant activation checkpointing nests them."""
-    return torch._C._current_graph_task_id()

@@ -2,22 +2,21 @@
 
 import functools
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any
 
 import torch
-from torch.nn.utils import clip_grad
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from .. import _session
 from .._errors import refused, warn
 from .._launcher import is_alone
+from .._session import session
 from .._strategies import Average
 from .._table import Step
-from . import _registry
+from . import _patches, _registry
 from ._row_gradients import scaled
 from ._row_optim import Group, choose_hint, modules_of, row_optimizer
+from ._steps import Closure, observe_optimizers
 from ._table_module import TableModule, live
 
 # Marks a parameter group. Unlike an attribute, this survives in the optimizer's `state_dict`.
@@ -33,23 +32,18 @@ _checked = weakref.WeakSet[TableModule]()
 @functools.cache
 def install() -> None:
     """Starts observing, unless that has already happened."""
-    if not hasattr(clip_grad, "_get_total_norm"):
+    if not hasattr(torch.nn.utils, "get_total_norm"):
         raise refused(
             f"embedding tables need PyTorch 2.6 or later, but this is {torch.__version__}",
             hint="upgrade PyTorch",
         )
-    register_optimizer_step_pre_hook(_before_step)
-    register_optimizer_step_post_hook(after_step)
-    # Scripts often import clip_grad_norm_ by name, so the function that it calls is replaced.
-    clip_grad._get_total_norm = torch.nn.utils.get_total_norm = _with_rows(clip_grad._get_total_norm)
+    observe_optimizers(_before_step, after_step)
+    for patch in _patches.TOTAL_NORM:
+        patch.install(_norm_with_rows)
 
 
-def _before_step(
-    optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
-) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
-    # The first argument is the optimizer itself.
-    is_positional = len(args) > 1 and callable(args[1])
-    closure, has_stepped = args[1] if is_positional else kwargs.get("closure"), False
+def _before_step(optimizer: Optimizer, closure: Closure | None) -> Closure | None:
+    has_stepped = False
     if closure is None:
         step(optimizer)
         return None
@@ -66,9 +60,7 @@ def _before_step(
         has_stepped = step(optimizer)
         return loss
 
-    if is_positional:
-        return (args[0], run_and_step, *args[2:]), kwargs
-    return args, kwargs | {"closure": run_and_step}
+    return run_and_step
 
 
 def step(optimizer: Optimizer) -> bool:
@@ -86,7 +78,7 @@ def step(optimizer: Optimizer) -> bool:
         _check_optimizer_state(module, group)
         lr = float(group["lr"] if module.lr is None else module.lr)
         steps.append(Step(module.table, scaled(module.gradients.current(module.proxy), 1 / scale), lr))
-    if (strategy := _session.current()) is not None:
+    if (strategy := session.current) is not None:
         strategy.step_tables(steps)
     else:
         for table, rows, lr in steps:
@@ -113,7 +105,7 @@ def _check_step(module: TableModule, optimizer: Optimizer, group: Group) -> None
             "an embedding table cannot be trained in a script that has opened a process group",
             hint="remove torch.distributed from the script, and call windlass.torch.join()",
         )
-    if not is_alone() and (table.remote is None or _session.current() is None):
+    if not is_alone() and (table.remote is None or session.current is None):
         raise refused(
             "the script trains an embedding table that is not part of the run",
             hint="create the table before join(), and train it between join() and finish()",
@@ -163,21 +155,16 @@ def _check_for_untrained_tables() -> None:
             )
 
 
-def _with_rows(total_norm: Callable[..., torch.Tensor]) -> Callable[..., torch.Tensor]:
+def _norm_with_rows(total_norm: Callable[..., Any], tensors: Any, *args: Any, **kwargs: Any) -> Any:
     """Makes a norm use the row gradients. Their proxies have only the 2-norm, and only within one worker."""
-
-    @functools.wraps(total_norm)
-    def norm(tensors: torch.Tensor | Iterable[torch.Tensor], *args: Any, **kwargs: Any) -> torch.Tensor:
-        tensors = [tensors] if isinstance(tensors, torch.Tensor) else list(tensors)
-        by_gradient = {id(module.proxy.grad): module for module in live}
-        modules = {index: by_gradient[id(t)] for index, t in enumerate(tensors) if id(t) in by_gradient}
-        rows = {index: module.gradients.current(module.proxy) for index, module in modules.items()}
-        averaged = {i: (rows[i], m.embedding_dim) for i, m in modules.items() if m.gradients.is_averaged}
-        if averaged and isinstance(strategy := _session.current(), Average):
-            rows.update(zip(averaged, strategy.tables.sum(list(averaged.values())), strict=True))
-        for index, (_, values) in rows.items():
-            if len(values):
-                tensors[index] = torch.from_numpy(values).to(tensors[index])
-        return total_norm(tensors, *args, **kwargs)
-
-    return norm
+    tensors = [tensors] if isinstance(tensors, torch.Tensor) else list(tensors)
+    by_gradient = {id(module.proxy.grad): module for module in live}
+    modules = {index: by_gradient[id(t)] for index, t in enumerate(tensors) if id(t) in by_gradient}
+    rows = {index: module.gradients.current(module.proxy) for index, module in modules.items()}
+    averaged = {i: (rows[i], m.embedding_dim) for i, m in modules.items() if m.gradients.is_averaged}
+    if averaged and isinstance(strategy := session.current, Average):
+        rows.update(zip(averaged, strategy.tables.sum(list(averaged.values())), strict=True))
+    for index, (_, values) in rows.items():
+        if len(values):
+            tensors[index] = torch.from_numpy(values).to(tensors[index])
+    return total_norm(tensors, *args, **kwargs)

@@ -1,6 +1,5 @@
 """Detects a learning rate schedule whose length was computed from a loader before it was partitioned."""
 
-import functools
 import weakref
 from typing import Any
 
@@ -19,16 +18,9 @@ _HINT = "create the scheduler after windlass.torch.join(), from the length of th
 _measured: weakref.WeakKeyDictionary[DataLoader[Any], int] = weakref.WeakKeyDictionary()
 
 
-def install() -> None:
-    """Starts recording calls of `len` on loaders."""
-    length = DataLoader.__len__
-
-    @functools.wraps(length)
-    def recorded_length(loader: DataLoader[Any]) -> int:
-        _measured[loader] = length(loader)
-        return _measured[loader]
-
-    DataLoader.__len__ = recorded_length  # type: ignore[method-assign]
+def record_length(loader: DataLoader[Any], length: int) -> None:
+    """Called when the script has been given the whole length of a loader."""
+    _measured[loader] = length
 
 
 class ScheduleCheck:

@@ -1,11 +1,8 @@
 """Divides an iterable of batches among the workers, when its batches have no indices."""
 
 import itertools
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from typing import Any
-
-import numpy as np
-import torch
 
 from .. import _random, _tree
 from .._launcher import rank, seed, world_size
@@ -42,12 +39,3 @@ def _read_with(batches: Iterable[Any], state: dict[str, Any]) -> Iterator[Any]:
         # If the model has drawn nothing, the next epoch would otherwise repeat this order.
         if _tree.dumps(_random.capture()) == initial:
             _random.restore(state)
-
-
-def examples_in(batch: Any) -> int:
-    """Returns the length of the first tensor in a batch."""
-    if isinstance(batch, (torch.Tensor, np.ndarray)):
-        return len(batch) if batch.ndim else 1
-    if isinstance(batch, Mapping):
-        batch = list(batch.values())
-    return examples_in(batch[0]) if isinstance(batch, (list, tuple)) and batch else 1

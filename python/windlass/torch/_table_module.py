@@ -14,6 +14,7 @@ from torch import nn
 
 from .._errors import refused, warn, with_hint
 from .._table import OPTIMIZERS, TENSORS, Ids, Table
+from ._compat import version_of
 from ._row_gradients import RowGradients
 
 # All modules of this process.
@@ -104,7 +105,7 @@ class TableModule(nn.Module):
 
     def _register(self) -> None:
         live.add(self)
-        self._proxy_version = _version(self.proxy)
+        self._proxy_version = version_of(self.proxy)
 
     def __getattr__(self, name: str) -> Any:
         if name == "weight":
@@ -136,7 +137,7 @@ class TableModule(nn.Module):
         if self.num_embeddings is not None and (outside := ids.view(np.uint64) >= self.num_embeddings).any():
             problem = f"the id {ids[outside][0]} is out of range for a table of {self.num_embeddings} rows"
             raise IndexError(with_hint(problem, hint="pass num=None to allow any id"))
-        if _version(proxy) != self._proxy_version or any(proxy.tolist()):
+        if version_of(proxy) != self._proxy_version or any(proxy.tolist()):
             warn(
                 "the script changes its parameters in place, which has no effect on embedding tables",
                 hint="rows change only through optimizer.step() and load_state_dict()",
@@ -203,10 +204,6 @@ class _Lookup(torch.autograd.Function):
             ids, rows = ids[ids != module.padding_idx], rows[ids != module.padding_idx]
         module.gradients.add(ids, rows)
         return gradient.new_zeros(2), None, None
-
-
-def _version(tensor: torch.Tensor) -> int:
-    return 0 if tensor.is_inference() else tensor._version
 
 
 def _count(name: str, value: Any) -> int | None:

@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from typing import Any
 
-import torch
 from torch import nn
 from torch.optim import Optimizer
 
@@ -15,8 +14,7 @@ from ._group import Leader
 from ._manual import ManualUpdateCheck
 from ._replica import TorchReplica
 from ._schedules import ScheduleCheck
-
-Closure = Callable[[], Any]
+from ._steps import Closure, StepTracker
 
 
 class Training:
@@ -33,34 +31,28 @@ class Training:
         self.unpartitioned_loops = 0
         self.schedule_check: ScheduleCheck | None = None
         self.manual_update_check = ManualUpdateCheck(replica, strategy.averages)
-        self._has_loader = False
-        self._uncounted_examples = 0
-        self._loss: float | None = None
+        # The depth of the step in progress. An optimizer may call another, as Lookahead does.
+        self.nested_steps = 0
+        self.steps = StepTracker(counts_each_optimizer=True)
 
     def on_batch(self, loader: object, batch: Batch) -> None:
         """Called before a loader yields a batch."""
-        self.batches[loader], self._has_loader = batch, True
-        self._uncounted_examples += batch.examples
-
-    def on_untrained_epoch(self) -> None:
-        """Called when the script has not trained on the batches that it was given."""
-        self._uncounted_examples = 0
+        # PyTorch calls no hook after a step that has raised an exception.
+        self.batches[loader], self.nested_steps = batch, 0
+        self.steps.on_batch(batch.examples)
 
     def on_load(self, names: list[str]) -> None:
         """Called when the script has loaded these tensors of the model."""
         self.manual_update_check.on_load()
         self.strategy.weights_loaded(names)
 
-    def take_examples(self) -> int:
-        """Returns the examples since the last call. Without a loader, each step counts as one."""
-        examples, self._uncounted_examples = self._uncounted_examples, 0
-        return examples if self._has_loader else 1
-
     def backward(self, run_backward: Callable[[], None], roots: Any, loss: float | None) -> None:
         """Runs a backward pass, which starts at the tensor or tensors `roots`."""
         self.strategy.prepare()
+        self.steps.before_backward()
         run_backward()
-        self._loss, self.strategy.is_in_step = loss, True
+        self.steps.on_backward(loss)
+        self.strategy.is_in_step = True
         if self.batches:
             self.strategy.progress.mark_trained()
 
@@ -75,8 +67,7 @@ class Training:
         ):
             raise refused(
                 f"{type(optimizer).__name__} updates a parameter of shape {list(others[0].shape)} that "
-                "was not "
-                "passed to join()",
+                "was not passed to join()",
                 hint="pass all models and optimizers, as in join([generator, critic], [optimizer1, "
                 "optimizer2])",
             )
@@ -96,7 +87,8 @@ class Training:
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Called after an optimizer of the model has stepped."""
-        self.strategy.after_step(self.take_examples(), self._loss)
+        if self.steps.on_optimizer_step(optimizer):
+            self.strategy.after_step(self.steps.take_examples(), self.steps.loss)
         self._count_step(optimizer)
 
     def _count_step(self, optimizer: Optimizer) -> None:
@@ -120,13 +112,3 @@ class Training:
                 )
             if self.leader is not None:
                 self.leader.synchronize()
-
-
-def loss_of(tensors: Any) -> float | None:
-    """Returns the value that `backward()` was called on, if that is a single number, without loss scaling."""
-    # Reading a distributed tensor would be a collective call.
-    is_local = isinstance(tensors, torch.Tensor) and type(tensors).__name__ != "DTensor"
-    if not is_local or tensors.numel() != 1 or tensors.is_complex():
-        return None
-    scalers = [scaler for scaler in _registry.live(torch.amp.GradScaler) if scaler.is_enabled()]
-    return float(tensors.detach()) / (scalers[-1].get_scale() if scalers else 1)

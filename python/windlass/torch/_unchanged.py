@@ -1,24 +1,22 @@
 """Joins the run on behalf of a script that does not mention Windlass, for `python -m windlass`."""
 
-import functools
 import gc
 import traceback
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
 from torch import nn
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data import DataLoader
 
-from .. import _session
 from .._errors import refused, warn
 from .._launcher import launcher, world_size
-from . import _group, _hooks, _join, _registry
+from . import _compat, _group, _patches, _registry
 from ._data import PartitionedLoader
+from ._join import Joined, Request
 from ._order import Division
 
 # The attribute of a DataLoader that holds its partitioned counterpart.
@@ -34,40 +32,103 @@ _TRAINERS = {
     ),
 }
 
-# The optimizers that have been considered for a training.
-_seen: weakref.WeakSet[Optimizer] = weakref.WeakSet()
-# Whether the script has called `join` or opened a process group, after which nothing is guessed any more.
-is_disabled = False
-# Whether the script has been given the length of a partitioned loader.
-has_guessed_length = False
-# The loaders that are yielding all of their data because the model is in evaluation mode.
-_evaluating: list[PartitionedLoader] = []
 
+class Automatic(Joined):
+    """Guesses the arguments of `join`, until the script calls that itself or opens a process group."""
 
-def install() -> None:
-    """Starts watching for the beginning of a training."""
-    iterate, length = DataLoader.__iter__, DataLoader.__len__
+    def __init__(self) -> None:
+        # The optimizers that have been considered for a training.
+        self._seen: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        # Whether the script has been given the length of a partitioned loader.
+        self.has_guessed_length = False
+        # The loaders that are yielding all of their data because the model is in evaluation mode.
+        self._evaluating: list[PartitionedLoader] = []
+        self._forward_hook = register_module_forward_pre_hook(self._before_forward)
+        _patches.LOADER_ITER.install(self._iterate)
 
-    @functools.wraps(iterate)
-    def partitioned_iter(loader: DataLoader[Any]) -> Iterator[Any]:
-        return _iterate(loader) if _may_train(loader) and _registry.optimizers() else iterate(loader)
+    def deactivate(self) -> None:
+        self._forward_hook.remove()
+        _patches.LOADER_ITER.undo()
+        super().deactivate()
 
-    @functools.wraps(length)
-    def partitioned_length(loader: DataLoader[Any]) -> int:
-        global has_guessed_length
-        count = _guess_length(loader) if _may_train(loader) else None
-        has_guessed_length |= count is not None
-        return length(loader) if count is None else count
+    def _iterate(self, iterate: Callable[..., Iterator[Any]], loader: DataLoader[Any]) -> Iterator[Any]:
+        if not (_may_train(loader) and _registry.optimizers()):
+            return iterate(loader)
+        self.join_if_ready(loader)
+        partitioned = _counterpart(loader)
+        modules = [] if self.training is None else self.training.replica.modules
+        if modules and not partitioned.has_trained and not any(module.training for module in modules):
+            return self._evaluate(partitioned)
+        return iter(partitioned)
 
-    DataLoader.__iter__ = partitioned_iter  # type: ignore[method-assign, assignment]
-    DataLoader.__len__ = partitioned_length  # type: ignore[method-assign]
-    register_module_forward_pre_hook(_before_forward)
-    register_optimizer_step_post_hook(_after_step)
-    _hooks.before_training = _session.join_automatically = _join_if_new
+    def _evaluate(self, loader: PartitionedLoader) -> Iterator[Any]:
+        self._evaluating.append(loader)
+        try:
+            yield from loader.read_all()
+        finally:
+            self._evaluating.remove(loader)
+
+    def partitioned_length(self, loader: DataLoader[Any]) -> int | None:
+        """Returns this worker's number of batches if the loader is for training.
+
+        Before the first step, that is known of no loader, although schedules are computed from their lengths.
+        A loader that shuffles is then taken to be for training.
+        """
+        if not _may_train(loader) or _group.has_peers() or (link := launcher()) is None:
+            return None
+        partitioned, training = vars(loader).get(_ATTRIBUTE), self.training
+        is_before_steps = training is None or not training.strategy.progress.steps or self._new_optimizers()
+        shuffles = isinstance(loader.sampler, torch.utils.data.RandomSampler)
+        if not (partitioned is not None and partitioned.has_trained or shuffles and is_before_steps):
+            return None
+        averages = link.averaging_obstacle is None if training is None else training.strategy.averages
+        partitioned = _counterpart(loader)
+        if partitioned.division is Division.OWN or not partitioned.has_indices:
+            return None
+        self.has_guessed_length = True
+        return partitioned.own_length(averages)
+
+    def _before_forward(self, module: nn.Module, _: Any) -> None:
+        if torch.is_grad_enabled() and module.training and not torch.compiler.is_compiling():
+            self.join_if_ready()
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        super().after_step(optimizer)
+        for loader in self._evaluating:
+            loader.has_trained = True
+            warn(
+                "the script trains while its model is in evaluation mode, so every worker got all the data "
+                "of this epoch",
+                hint="call model.train() before the loop, or pass the loader to windlass.torch.join()",
+            )
+
+    def _new_optimizers(self) -> list[Optimizer]:
+        return [optimizer for optimizer in _registry.optimizers() if optimizer not in self._seen]
+
+    def join_if_ready(self, loader: DataLoader[Any] | None = None) -> None:
+        """Begins a training if the script has a new optimizer for parameters that are not being trained."""
+        new = self._new_optimizers()
+        parameters = [p for optimizer in new for p in _registry.parameters_of(optimizer)]
+        if not parameters or any(nn.parameter.is_lazy(p) for p in parameters):
+            return
+        _check_no_trainer()
+        self._seen.update(new)
+        if self.training is not None:
+            known = {id(p) for p in self.training.replica.parameters().values()}
+            # An optimizer of plain tensors, such as adversarial inputs, is the worker's own business.
+            if all(id(p) in known or not isinstance(p, nn.Parameter) for p in parameters):
+                return
+        self.finish_training()
+        # The optimizers of earlier trainings may be garbage that would be collected at different times.
+        gc.collect()
+        optimizers = _registry.optimizers()
+        self.begin(
+            Request(_modules_of(optimizers), optimizers, None if loader is None else _counterpart(loader))
+        )
 
 
 def _may_train(loader: DataLoader[Any]) -> bool:
-    return torch.is_grad_enabled() and not is_disabled and not hasattr(loader, "is_windlass_copy")
+    return torch.is_grad_enabled() and not hasattr(loader, "is_windlass_copy")
 
 
 def _counterpart(loader: DataLoader[Any]) -> PartitionedLoader:
@@ -78,85 +139,6 @@ def _counterpart(loader: DataLoader[Any]) -> PartitionedLoader:
         setattr(loader, _ATTRIBUTE, partitioned)
     counterpart: PartitionedLoader = getattr(loader, _ATTRIBUTE)
     return counterpart
-
-
-def _iterate(loader: DataLoader[Any]) -> Iterator[Any]:
-    _join_if_new(loader)
-    partitioned, training = _counterpart(loader), _hooks.current()
-    modules = [] if training is None else training.replica.modules
-    if modules and not partitioned.has_trained and not any(module.training for module in modules):
-        return _evaluate(partitioned)
-    return iter(partitioned)
-
-
-def _evaluate(loader: PartitionedLoader) -> Iterator[Any]:
-    _evaluating.append(loader)
-    try:
-        yield from loader.read_all()
-    finally:
-        _evaluating.remove(loader)
-
-
-def _guess_length(loader: DataLoader[Any]) -> int | None:
-    """Returns this worker's number of batches if the loader is for training.
-
-    Before the first step, that is known of no loader, although schedules are computed from their lengths. A
-    loader that shuffles is then taken to be for training.
-    """
-    link, training = None if _group.has_peers() else launcher(), _hooks.current()
-    partitioned = vars(loader).get(_ATTRIBUTE)
-    is_before_steps = training is None or not training.strategy.progress.steps or _new_optimizers()
-    shuffles = isinstance(loader.sampler, torch.utils.data.RandomSampler)
-    if link is None or not (
-        partitioned is not None and partitioned.has_trained or shuffles and is_before_steps
-    ):
-        return None
-    averages = link.averaging_obstacle is None if training is None else training.strategy.averages
-    partitioned = _counterpart(loader)
-    if partitioned.division is Division.OWN or not partitioned.has_indices:
-        return None
-    return partitioned.own_length(averages)
-
-
-def _before_forward(module: nn.Module, _: Any) -> None:
-    if torch.is_grad_enabled() and module.training and not torch.compiler.is_compiling():
-        _join_if_new()
-
-
-def _after_step(*_: Any) -> None:
-    for loader in _evaluating:
-        loader.has_trained = True
-        warn(
-            "the script trains while its model is in evaluation mode, so every worker got all the data of "
-            "this epoch",
-            hint="call model.train() before the loop, or pass the loader to windlass.torch.join()",
-        )
-
-
-def _new_optimizers() -> list[Optimizer]:
-    return [optimizer for optimizer in _registry.optimizers() if optimizer not in _seen]
-
-
-def _join_if_new(loader: DataLoader[Any] | None = None) -> None:
-    """Begins a training if the script has a new optimizer for parameters that are not being trained."""
-    new = [] if is_disabled else _new_optimizers()
-    parameters = [p for optimizer in new for p in _registry.parameters_of(optimizer)]
-    if not parameters or any(nn.parameter.is_lazy(p) for p in parameters):
-        return
-    _check_no_trainer()
-    _seen.update(new)
-    training = _hooks.current()
-    known = set() if training is None else {id(p) for p in training.replica.parameters().values()}
-    # In a training, an optimizer of plain tensors, such as adversarial inputs, is the worker's own business.
-    if training is not None and all(id(p) in known or not isinstance(p, nn.Parameter) for p in parameters):
-        return
-    _join.finish()
-    # The optimizers of earlier trainings may be garbage that would be collected at different times.
-    del training
-    gc.collect()
-    optimizers = _registry.optimizers()
-    counterpart = None if loader is None else _counterpart(loader)
-    _join.begin(_join.Request(_modules_of(optimizers), optimizers, counterpart))
 
 
 def _check_no_trainer() -> None:
@@ -173,7 +155,7 @@ def _check_no_trainer() -> None:
 
 def _modules_of(optimizers: list[Optimizer]) -> list[nn.Module]:
     """Returns the outermost modules that contain the optimizers' parameters, in the order of those."""
-    modules = [module for module in _registry.scan(nn.Module) if "_modules" in vars(module)]
+    modules = [module for module in _registry.scan(nn.Module) if _compat.is_constructed(module)]
     children = {id(child) for module in modules for child in module.children()}
     roots = [(m, {id(p) for p in m.parameters()}) for m in modules if id(m) not in children]
     chosen: list[nn.Module] = []

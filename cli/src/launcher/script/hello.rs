@@ -17,8 +17,8 @@ pub(super) struct Hello {
     pub(super) rank: u32,
     pub(super) size: u32,
     pub(super) seed: u64,
-    /// The format of the plan. A run that resumes has the one that it began with.
-    format: u32,
+    /// Whether the run began before plan format 4.
+    is_released_format: bool,
     mode: String,
     /// The strategy, if the run already has a plan with one.
     share: Option<Share>,
@@ -39,8 +39,8 @@ pub(super) struct Hello {
     /// The interval between synchronizations. Without either, the worker pushes in every step.
     every_steps: Option<u64>,
     every_seconds: Option<u64>,
-    /// With 2, the worker keeps training while its last push is answered.
-    in_flight: u32,
+    /// Whether the worker keeps training while its last push is answered.
+    syncs_in_background: bool,
     /// The run directory, where the worker saves what it needs after a restart.
     directory: PathBuf,
     /// Where the worker saves the final model if the run is a federation.
@@ -50,7 +50,7 @@ pub(super) struct Hello {
     /// Whether an earlier process of this worker has asked to be restarted without skipping any work.
     pub(super) starts_over: bool,
     /// Whether this process evaluates the model instead of training it.
-    evaluates: bool,
+    is_evaluator: bool,
     /// Whether the run may start from this process's parameters, so that it must send them with its declaration.
     pub(super) sends_parameters: bool,
     /// In federated modes without rounds, a limit on the updates of all clients together.
@@ -76,7 +76,7 @@ impl Hello {
             rank: 0,
             size: plan.cluster.workers,
             seed: plan.seed,
-            format: plan.format,
+            is_released_format: plan.format < 4,
             mode: ModeName::of(&plan.mode).to_string(),
             share: plan.training.share,
             averaging_obstacle: plan.averaging_obstacle(),
@@ -90,13 +90,13 @@ impl Hello {
             is_lockstep: is_lockstep(plan),
             every_steps: if let Some(Every::Steps(steps)) = every { Some(steps) } else { None },
             every_seconds: if let Some(Every::Seconds(seconds)) = every { Some(seconds) } else { None },
-            in_flight: interval.map_or(plan.mode.in_flight(), |interval| interval.in_flight),
+            syncs_in_background: interval.map_or(plan.mode.in_flight(), |interval| interval.in_flight) > 1,
             directory: absolute(run),
             model_copy: options.node.as_ref().and_then(|node| node.model_copy(&absolute(run))),
             init_from: options.init_from.as_deref().map(absolute),
             extends: options.extends,
             starts_over: false,
-            evaluates: false,
+            is_evaluator: false,
             sends_parameters: options.sends_parameters,
             client_updates: options.client_updates,
             local_rank: local.index,
@@ -130,7 +130,7 @@ impl Hello {
     }
 
     pub(super) fn for_evaluator(&self) -> Self {
-        Self { evaluates: true, ..self.clone() }
+        Self { is_evaluator: true, ..self.clone() }
     }
 }
 

@@ -1,19 +1,20 @@
 """Observes the models that a script wraps in `DistributedDataParallel`."""
 
 import dataclasses
-import functools
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 import torch
 from torch import nn
-from torch._C._distributed_c10d import GradBucket
+from torch.distributed import GradBucket
 from torch.nn.parallel import DistributedDataParallel
 
 from ..._errors import refused
 from ..._replica import Kind, Named
 from ..._variables import FROZEN_MAX
+from .. import _patches
+from .._patches import Function
 from .._replica import TorchReplica, to_numpy
 
 # A communication hook of DDP. Its first argument is the model whose gradients are in the bucket.
@@ -63,10 +64,9 @@ class Observer(Protocol):
 
 def observe(ranks: int, observer: Observer, hook: Hook | None, hook_reason: str) -> None:
     """Reports every new wrapper, and gives it this hook. `hook_reason` names the flag that requires one."""
-    initialize, register = DistributedDataParallel.__init__, DistributedDataParallel.register_comm_hook
+    register = DistributedDataParallel.register_comm_hook
 
-    @functools.wraps(initialize)
-    def observed_init(wrapper: DistributedDataParallel, module: nn.Module, *args: Any, **kwargs: Any) -> None:
+    def on_init(initialize: Function, wrapper: Any, module: nn.Module, *args: Any, **kwargs: Any) -> None:
         observer.before_wrap(module)
         initialize(wrapper, module, *args, **kwargs)
         wrapped = Wrapped.of(wrapper, ranks)
@@ -81,9 +81,9 @@ def observe(ranks: int, observer: Observer, hook: Hook | None, hook_reason: str)
             hint="remove the hook, or use `--mode sync` without codecs",
         )
 
-    DistributedDataParallel.__init__ = observed_init  # type: ignore[method-assign, assignment]
+    _patches.DDP_INIT.install(on_init)
     if hook is not None:
-        DistributedDataParallel.register_comm_hook = reject_hook  # type: ignore[method-assign]
+        _patches.DDP_COMM_HOOK.install(reject_hook)
 
 
 class DdpReplica(TorchReplica):

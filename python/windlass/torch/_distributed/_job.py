@@ -5,18 +5,23 @@ import contextlib
 import math
 import os
 import sys
+from collections.abc import Callable
 from datetime import timedelta
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import numpy as np
+import torch
 
-from ... import _exit, _model_file, _random, _session
+from ... import _exit, _model_file, _random
 from ..._connection import restarting
 from ..._errors import refused
-from ..._launcher import launcher
+from ..._launcher import Launcher, launcher
+from ..._session import session
 from ..._strategies.base import STATE_DICT_FILE
 from ..._windlass import WindlassError
-from .. import _hooks, _unchanged
+from .. import _compat
+from .._observer import TorchDriver
+from .._steps import loss_of
 from ._link import Link
 from ._local import LocalTrainer
 from ._synchronous import SynchronousTrainer
@@ -26,15 +31,42 @@ _PLACEHOLDER_SIZE = 1 << 16
 _TIMEOUT_SECONDS_MAX = (1 << 32) - 1
 
 
-class Job:
-    """This process's part in the run."""
+class Rank(TorchDriver):
+    """The driver of a script that has opened a process group."""
 
-    def __init__(self, link: Link, is_sync: bool) -> None:
-        self.link, self._process, self._is_leaving = link, os.getpid(), False
-        self.trainer = SynchronousTrainer(link) if is_sync else LocalTrainer(link)
+    is_rank = True
+
+    def __init__(self, link: Launcher, timeout: timedelta) -> None:
+        _compat.warn_if_untested()
+        is_sync, seconds = link.mode == "sync" and not link.takes_local_steps, timeout.total_seconds()
+        client = link.join(
+            [("placeholder", (_PLACEHOLDER_SIZE,))],
+            np.zeros(_PLACEHOLDER_SIZE, np.float32),
+            share="average" if is_sync else "updates",
+            process_group_timeout_s=min(math.ceil(seconds), _TIMEOUT_SECONDS_MAX),
+        )
+        self.link, self._process, self._is_leaving = Link(link, client, seconds), os.getpid(), False
+        self.trainer = SynchronousTrainer(self.link) if is_sync else LocalTrainer(self.link)
+        self.leave_at_exit()
+        _random.diverge_unseeded(link.rank)
+
+    def check_call(self, function: str) -> None:
+        raise refused(
+            f"windlass.{function}() cannot be used in a script that has opened a process group",
+            hint="remove the call; such a script combines, averages and resumes with torch.distributed",
+        )
+
+    def backward(self, run_backward: Callable[[], None], roots: Any) -> None:
+        self.trainer.backward(run_backward, loss_of(roots))
+
+    def load_state_dict(self, load: Callable[[], Any], module: torch.nn.Module) -> Any:
+        self.trainer.before_load(module)
+        return load()
+
+    def after_step(self, optimizer: torch.optim.Optimizer) -> None:
+        self.trainer.after_step(optimizer)
 
     def log(self, metrics: dict[str, float]) -> None:
-        """Reports custom metrics."""
         restarting(self.link.client, self.link.launcher).log(metrics)
 
     def leave_at_exit(self) -> None:
@@ -80,17 +112,8 @@ class Job:
         client.leave()
 
 
-_job: Job | None = None
-
-
-def current() -> Job | None:
-    """Returns the job, if the script has opened a process group."""
-    return _job
-
-
-def open_job(rank: int, size: int, timeout: timedelta) -> Job:
+def become_rank(rank: int, size: int, timeout: timedelta) -> Rank:
     """Joins the run, unless the script has done so before. `rank` and `size` are the script's, or -1."""
-    global _job
     if (link := launcher()) is None:
         raise refused(
             'the backend "windlass" requires the launcher', hint="start the script with `windlass train`"
@@ -101,22 +124,4 @@ def open_job(rank: int, size: int, timeout: timedelta) -> Job:
             f"{link.size}",
             hint="read them from RANK and WORLD_SIZE as under torchrun, or omit them",
         )
-    if _job is not None:
-        return _job
-    if _session.latest() is not None:
-        raise refused(
-            "the script opens a process group after Windlass has begun to train its model",
-            hint="call init_process_group() first, and remove any call to windlass.torch.join()",
-        )
-    is_sync, seconds = link.mode == "sync" and not link.takes_local_steps, timeout.total_seconds()
-    client = link.join(
-        [("placeholder", (_PLACEHOLDER_SIZE,))],
-        np.zeros(_PLACEHOLDER_SIZE, np.float32),
-        share="average" if is_sync else "updates",
-        process_group_timeout_s=min(math.ceil(seconds), _TIMEOUT_SECONDS_MAX),
-    )
-    _job = Job(Link(link, client, seconds), is_sync)
-    _job.leave_at_exit()
-    _unchanged.is_disabled, _hooks.rank_observer, _session.log_as_rank = True, _job.trainer, _job.log
-    _random.diverge_unseeded(link.rank)
-    return _job
+    return session.driver if isinstance(session.driver, Rank) else session.activate(Rank, link, timeout)

@@ -4,7 +4,7 @@ import sys
 
 import torch
 from torch import nn
-from torch._C._distributed_c10d import GradBucket
+from torch.distributed import GradBucket
 from torch.optim import Optimizer
 
 from ... import _tree
@@ -14,6 +14,7 @@ from ..._replica import Named
 from ..._strategies import RankUpdates
 from ..._variables import Variables
 from .. import _registry
+from .._compat import is_in_join, uses_python_reducer
 from . import _ddp
 from ._ddp import DdpReplica, Wrapped, is_sharded
 from ._link import Link
@@ -63,7 +64,7 @@ class LocalTrainer(Trainer):
         assert wrapper is not None
         if not model.is_replicated:
             raise self._unsupported("DistributedDataParallel over a part of the model or of the ranks")
-        if getattr(wrapper, "_use_python_reducer", False):
+        if uses_python_reducer(wrapper):
             raise self._unsupported('optimize_ddp="python_reducer"')
         wrapper.broadcast_buffers = False
         super().on_wrap(model)
@@ -77,7 +78,7 @@ class LocalTrainer(Trainer):
 
     def _after_backward(self) -> None:
         active, self._active = self._active, []
-        if any((wrapper := model.wrapper()) is not None and wrapper._join_config.enable for model in active):
+        if any((wrapper := model.wrapper()) is not None and is_in_join(wrapper) for model in active):
             raise self._unsupported("DDP's join() for uneven inputs")
         if any(model not in self._models for model in active):
             is_new = any(model in self.latest and model not in self._models for model in active)

@@ -4,7 +4,7 @@ import math
 import time
 
 import torch
-from torch._C._distributed_c10d import GradBucket
+from torch.distributed import GradBucket
 from torch.optim import Optimizer
 
 from ..._connection import restarting

@@ -1,0 +1,68 @@
+"""What the launcher tells a script about its run. cli/src/launcher/script/hello.rs is the other side."""
+
+import dataclasses
+from pathlib import Path
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Hello:
+    """The launcher's first message."""
+
+    rank: int
+    size: int
+    seed: int
+    mode: str
+    is_evaluator: bool
+    # --sync-every, as either a number of steps or a time.
+    every_steps: int | None
+    every_seconds: int | None
+    syncs_in_background: bool
+    # The run directory, where a worker saves the state that it needs after a restart.
+    directory: Path
+    # Where a site of a federation saves the final model, if it does not share rank 0's directory.
+    model_copy: str | None
+    # In fedbuff and fedasync, `windlass compare` limits the updates of all clients to those of fedavg.
+    client_updates: int | None
+    # A run that began before plan format 4 keeps its variables, its strategy and its data order.
+    is_released_format: bool
+    # The strategy of a run that resumes.
+    share: str | None
+    # The setting that rules out averaging gradients, if there is one.
+    averaging_obstacle: str | None
+    partition: str
+    # The number of data partitions. It exceeds `size` if more workers may join.
+    clients: int
+    is_elastic: bool
+    is_compressed: bool
+    # False with --no-overlap.
+    overlaps: bool
+    keeps_checkpoints: bool
+    # Whether every push waits for one from each other worker.
+    is_lockstep: bool
+    # The model of --init-from, or the result of a finished run that this launch extends.
+    init_from: str | None
+    extends: bool
+    # Whether this script has found that it cannot skip completed work.
+    starts_over: bool
+    # What torchrun would report about this node and this process.
+    local_rank: int
+    local_size: int
+    restarts: int
+    restarts_max: int
+    name: str
+    # The node's GPUs, if this worker sees only some of them.
+    all_gpus: str | None
+    # Whether the run may start from the parameters of this process.
+    sends_parameters: bool
+    # Whether this process is a site of a study.
+    is_site: bool
+
+    @property
+    def is_federated(self) -> bool:
+        """Whether each worker trains as a federated client."""
+        return self.mode in ("fedavg", "fedbuff", "fedasync")
+
+    @property
+    def takes_local_steps(self) -> bool:
+        """Whether the run uses --sync-every."""
+        return self.every_steps is not None or self.every_seconds is not None

@@ -1,0 +1,111 @@
+"""Every use of a private name of PyTorch. tests/python/test_torch_contract.py checks the behavior of each.
+
+If PyTorch renames one, a function here either raises, or gives an answer that costs only speed or a warning.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.nn.utils import clip_grad
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, SequentialLR
+
+from .._errors import warn
+
+# The oldest and newest versions of `scripts/test.sh --all pytorch`.
+OLDEST_TESTED, NEWEST_TESTED = (2, 4), (2, 16)
+
+LoaderIterator = torch.utils.data.dataloader._BaseDataLoaderIter
+# Private functions that `_patches` replaces, each as its module and its name. The first is new in 2.6.
+TOTAL_NORM = clip_grad, "_get_total_norm"
+NEW_GROUP = getattr(torch.distributed, "distributed_c10d", None), "_new_process_group_helper"
+# torch.compile puts this before the name of every parameter.
+COMPILED_PREFIX = "_orig_mod."
+# What `backward_pass_id` returns outside a backward pass.
+NO_BACKWARD_PASS = -1
+
+
+def warn_if_untested() -> None:
+    """Warns if the contract tests have not run on this version of PyTorch."""
+    if not OLDEST_TESTED <= tuple(map(int, torch.__version__.split(".")[:2])) <= NEWEST_TESTED:
+        warn(
+            f"Windlass has not been tested with PyTorch {torch.__version__}",
+            hint="install a version from {}.{} to {}.{}".format(*OLDEST_TESTED, *NEWEST_TESTED),
+        )
+
+
+def version_of(tensor: torch.Tensor) -> int:
+    """Returns a number that every in-place operation on the tensor increases."""
+    return 0 if tensor.is_inference() else tensor._version
+
+
+def owns_memory(gradient: torch.Tensor) -> bool:
+    """Whether it is certain that no other tensor uses the memory of a gradient.
+
+    Autograd may store a view as the gradient, whose memory then also belongs to the gradient of another
+    parameter or of an activation.
+    """
+    use_count = getattr(torch._C, "_storage_Use_Count", None)
+    if use_count is None or type(gradient) is not torch.Tensor or gradient.layout != torch.strided:
+        return False
+    storage = gradient.untyped_storage()
+    # The two references are those of `gradient` and of `storage`.
+    return bool(use_count(storage._cdata) <= 2)
+
+
+def may_have_gradient_hooks(parameter: torch.Tensor) -> bool:
+    """Whether a hook may run after the parameter's gradient has been accumulated."""
+    return bool(getattr(parameter, "_post_accumulate_grad_hooks", True))
+
+
+def backward_pass_id() -> int:
+    """Identifies the backward pass in progress. Reentrant activation checkpointing nests them."""
+    return torch._C._current_graph_task_id()
+
+
+def is_summed(loss: Any) -> bool:
+    """Whether this is the result of a loss function with `reduction="sum"`, which autograd stores as 2."""
+    return getattr(getattr(loss, "grad_fn", None), "_saved_reduction", None) == 2
+
+
+def is_constructed(module: nn.Module) -> bool:
+    """Whether `nn.Module.__init__` has run."""
+    return "_modules" in vars(module)
+
+
+def parts_of(scheduler: LRScheduler) -> list[LRScheduler]:
+    """Returns the schedulers that this one combines."""
+    is_combined = isinstance(scheduler, (ChainedScheduler, SequentialLR))
+    return list(vars(scheduler)["_schedulers"] if is_combined else getattr(scheduler, "_schedulers", ()))
+
+
+def step_attributes(optimizer: Optimizer, replacement: Callable[[Any], Any]) -> dict[str, Any]:
+    """Returns the instance attributes that make `optimizer.step(closure)` call `replacement`."""
+
+    def step(closure: Any = None) -> Any:
+        # Schedulers check this flag to see whether the optimizer has stepped.
+        vars(optimizer)["_opt_called"] = True
+        return replacement(closure)
+
+    # Otherwise a scheduler would try to wrap step() to set that flag, which works only on a bound method.
+    vars(step)["_wrapped_by_lr_sched"] = True
+    # Otherwise GradScaler would rely on a fused optimizer to unscale the gradients.
+    return {"step": step, "_step_supports_amp_scaling": False}
+
+
+def position_of(iterator: LoaderIterator) -> tuple[Any, int]:
+    """Returns the dataset of a DataLoader's iterator, and the batches that it has yielded in this epoch."""
+    return iterator._dataset, iterator._num_yielded
+
+
+def uses_python_reducer(wrapper: DistributedDataParallel) -> bool:
+    """Whether DDP averages gradients in compiled code, instead of in buckets."""
+    return bool(wrapper._use_python_reducer)
+
+
+def is_in_join(wrapper: DistributedDataParallel) -> bool:
+    """Whether the script has used DDP's `join()` for uneven inputs."""
+    return bool(wrapper._join_config.enable)

@@ -1,0 +1,86 @@
+"""Observes what a script does with PyTorch, and passes each event on to the session's driver."""
+
+from collections.abc import Callable
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
+
+from .._session import Driver, session
+from . import _patches, _registry, _schedules
+from ._group import Follower
+from ._steps import Closure, observe_optimizers
+from ._training import Training
+
+
+class TorchDriver(Driver):
+    """A driver that receives PyTorch's events. By default, it changes nothing."""
+
+    # This process's part in a worker that consists of several, if it is not their leader.
+    follower: Follower | None = None
+    is_in_backward = False
+
+    @property
+    def training(self) -> Training | None:
+        """The training in progress."""
+        return None
+
+    def backward(self, run_backward: Callable[[], None], roots: Any) -> None:
+        """Runs a backward pass, which starts at the tensor or tensors `roots`."""
+        run_backward()
+
+    def load_state_dict(self, load: Callable[[], Any], module: nn.Module) -> Any:
+        """Runs the script's `module.load_state_dict`."""
+        return load()
+
+    def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
+        """Called before any optimizer steps. It may return another closure to step with."""
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Called after any optimizer has stepped."""
+
+    def partitioned_length(self, loader: DataLoader[Any]) -> int | None:
+        """Returns the result of `len(loader)`, if that is not the loader's whole length."""
+
+    def finish_training(self) -> None:
+        """Finishes the training that a `join` has begun, if there is one."""
+
+
+_INACTIVE = TorchDriver()
+
+
+def driver() -> TorchDriver:
+    """Returns the receiver of PyTorch's events."""
+    return session.driver if isinstance(session.driver, TorchDriver) else _INACTIVE
+
+
+def install() -> None:
+    """Starts observing."""
+    _registry.install()
+    _patches.BACKWARD.install(_backward)
+    _patches.LOAD_STATE_DICT.install(_load_state_dict)
+    _patches.LOADER_LENGTH.install(_loader_length)
+    observe_optimizers(lambda *args: driver().before_step(*args), lambda *args: driver().after_step(*args))
+
+
+def _backward(backward: Callable[..., None], tensors: Any, *args: Any, **kwargs: Any) -> None:
+    # Activation checkpointing runs backward passes within a backward pass.
+    if (active := driver()).is_in_backward:
+        return backward(tensors, *args, **kwargs)
+    active.is_in_backward = True
+    try:
+        active.backward(lambda: backward(tensors, *args, **kwargs), tensors)
+    finally:
+        active.is_in_backward = False
+
+
+def _load_state_dict(load: Callable[..., Any], module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+    return driver().load_state_dict(lambda: load(module, *args, **kwargs), module)
+
+
+def _loader_length(whole_length: Callable[..., int], loader: DataLoader[Any]) -> int:
+    if (length := driver().partitioned_length(loader)) is None:
+        length = whole_length(loader)
+        _schedules.record_length(loader, length)
+    return length

@@ -1,0 +1,123 @@
+"""Derives a script's steps, with their examples and losses, from its backward passes and optimizer calls."""
+
+import weakref
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+from . import _compat, _registry
+
+Closure = Callable[[], Any]
+
+
+class StepTracker:
+    """Optimizers that share a backward pass take one step together, unless `counts_each_optimizer`."""
+
+    def __init__(self, counts_each_optimizer: bool) -> None:
+        self._counts_each_optimizer = counts_each_optimizer
+        # The examples that have not been reported, or None if the script has not used a loader.
+        self.examples: int | None = None
+        # The loss of the latest step, summed over its backward passes, and that of the step in progress.
+        self.loss: float | None = None
+        self._partial_loss: float | None = None
+        self._has_accumulated = False
+        # One parameter and the version of its gradient, which reveal a `zero_grad()` without a step.
+        self._probe: tuple[torch.Tensor, int] | None = None
+        # The optimizers that have stepped since the last backward pass, and those that another has followed.
+        self.stepped: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        self._followed: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        # Whether a step has been completed since the last backward pass.
+        self.is_counted = False
+
+    def on_batch(self, examples: int) -> None:
+        """Adds examples to the step in progress."""
+        self.examples = (self.examples or 0) + examples
+
+    def take_examples(self) -> int:
+        """Returns the examples since the last call. Without a loader, each step counts as one."""
+        if self.examples is None:
+            return 1
+        examples, self.examples = self.examples, 0
+        return examples
+
+    def before_backward(self) -> None:
+        """Starts a new sum of losses if the gradients were discarded, for example by a line search."""
+        if self._probe is not None and _is_cleared(*self._probe):
+            self.loss, self._partial_loss, self._probe = self._partial_loss, None, None
+
+    def on_backward(self, loss: float | None) -> None:
+        """Called after a backward pass."""
+        self.stepped.clear()
+        self.is_counted = False
+        if loss is not None:
+            self._has_accumulated |= self._partial_loss is not None
+            self._partial_loss = loss + (self._partial_loss or 0)
+        parameters = (p for o in reversed(_registry.optimizers()) for p in _registry.parameters_of(o))
+        self._probe = next(((p, _compat.version_of(p.grad)) for p in parameters if p.grad is not None), None)
+
+    def loss_before_step(self, loss: float | None = None) -> float | None:
+        """Returns what to report during a backward pass with this loss, when more passes may follow.
+
+        That is the previous step's loss, unless the script is known to make one backward pass per step.
+        """
+        is_whole = self.loss is not None and self._partial_loss is None and not self._has_accumulated
+        return loss if is_whole else self.loss
+
+    def on_optimizer_step(self, optimizer: Optimizer) -> bool:
+        """Called when an optimizer steps. Returns whether that completes a step."""
+        if optimizer in self.stepped:
+            # The script computes its gradients without `backward()`.
+            self.on_backward(None)
+        self._followed |= self.stepped
+        self.stepped.add(optimizer)
+        if not self._counts_each_optimizer and (self.is_counted or optimizer in self._followed):
+            return False
+        if not self.is_counted:
+            self.loss, self._partial_loss, self._probe, self.is_counted = self._partial_loss, None, None, True
+        return True
+
+
+def _is_cleared(parameter: torch.Tensor, version: int) -> bool:
+    if (gradient := parameter.grad) is None:
+        return True
+    # Reading a distributed tensor would be a collective call.
+    return _compat.version_of(gradient) != version and type(gradient) is torch.Tensor and not gradient.any()
+
+
+def observe_optimizers(
+    before: Callable[[Optimizer, Closure | None], Closure | None], after: Callable[[Optimizer], None]
+) -> None:
+    """Calls these around every optimizer's step. `before` may return another closure to step with."""
+
+    def pre_hook(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        # The first argument is the optimizer itself.
+        is_positional = len(args) > 1 and callable(args[1])
+        if (new := before(optimizer, args[1] if is_positional else kwargs.get("closure"))) is None:
+            return None
+        return ((args[0], new, *args[2:]), kwargs) if is_positional else (args, kwargs | {"closure": new})
+
+    register_optimizer_step_pre_hook(pre_hook)
+    register_optimizer_step_post_hook(lambda optimizer, *_: after(optimizer))
+
+
+def loss_of(tensors: Any) -> float | None:
+    """Returns the value that `backward()` was called on, if that is a single number, without loss scaling."""
+    # Reading a distributed tensor would be a collective call.
+    is_local = isinstance(tensors, torch.Tensor) and type(tensors).__name__ != "DTensor"
+    if not is_local or tensors.numel() != 1 or tensors.is_complex():
+        return None
+    scalers = [scaler for scaler in _registry.live(torch.amp.GradScaler) if scaler.is_enabled()]
+    return float(tensors.detach()) / (scalers[-1].get_scale() if scalers else 1)
+
+
+def examples_in(batch: Any) -> int:
+    """Returns the length of the first tensor in a batch."""
+    if isinstance(batch, (torch.Tensor, np.ndarray)):
+        return len(batch) if batch.ndim else 1
+    if isinstance(batch, Mapping):
+        batch = list(batch.values())
+    return examples_in(batch[0]) if isinstance(batch, (list, tuple)) and batch else 1
