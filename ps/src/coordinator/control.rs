@@ -17,7 +17,7 @@ use windlass_common::wire::{
     Body, HEADER_BYTES_MAX, Header, Profile, Question, Reject, Report, Source, check_metrics,
 };
 use windlass_ps_core::SessionId;
-use windlass_ps_core::coordinator::{Copy, Event};
+use windlass_ps_core::coordinator::{Event, ReplicaInfo};
 use windlass_transport::{Connection, FrameReceiver, FrameSender, Priority, Role};
 
 use crate::connections::error::SessionError;
@@ -191,7 +191,8 @@ impl Reader {
         copies: &[String],
     ) -> Result<(), SessionError> {
         let session = self.session;
-        let copies: Result<Vec<Copy>, _> = copies.iter().map(|copy| serde_json::from_str(copy)).collect();
+        let copies: Result<Vec<ReplicaInfo>, _> =
+            copies.iter().map(|copy| serde_json::from_str(copy)).collect();
         let copies = copies.map_err(|error| {
             SessionError::Refused(Reject::Malformed {
                 reason: format!("invalid description of a shard copy: {error}"),

@@ -16,7 +16,7 @@ use windlass_common::plan::Plan;
 use windlass_common::wire::{Begins, Envelope, Stop};
 use windlass_process::{Failure, OrExit};
 use windlass_ps_core::SessionId;
-use windlass_ps_core::coordinator::{Copy, Event};
+use windlass_ps_core::coordinator::{Event, ReplicaInfo};
 use windlass_transport::Endpoint;
 
 use crate::checkpoint::place::claim_checkpoint_location;
@@ -290,7 +290,7 @@ async fn lineage(
 /// The address and copies of server 0. The coordinator gets them when the shards of server 0 can take orders.
 struct Joins {
     address: String,
-    copies: Vec<Copy>,
+    copies: Vec<ReplicaInfo>,
 }
 
 impl Joins {

@@ -10,7 +10,7 @@ use windlass_common::ids::{ServerId, ShardId};
 use windlass_common::plan::{Mode, Plan};
 use windlass_common::wire::{Begins, Envelope, Replicas, Report, Source};
 use windlass_process::{Failure, OrExit};
-use windlass_ps_core::coordinator::Copy;
+use windlass_ps_core::coordinator::ReplicaInfo;
 use windlass_ps_core::replica::Standby;
 use windlass_ps_core::shard::{Effect, Shard};
 use windlass_ps_core::store::Snapshot;
@@ -92,10 +92,10 @@ impl LocalShards {
     }
 
     /// The copies of shards that the run could go on from.
-    pub(crate) fn copies(&self) -> Vec<Copy> {
+    pub(crate) fn copies(&self) -> Vec<ReplicaInfo> {
         let copy = |(&shard, kept): (&ShardId, &IdleShard)| {
             let (of, is_primary) = kept.sound()?;
-            Some(Copy {
+            Some(ReplicaInfo {
                 shard,
                 lineage: of.lineage(),
                 is_primary,

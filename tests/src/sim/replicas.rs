@@ -6,7 +6,7 @@ use windlass_common::embedding::{TableCopies, Tables};
 use windlass_common::ids::{Lineage, ServerId, ShardId};
 use windlass_common::plan::Plan;
 use windlass_common::wire::{LogEntry, Replicas, Report};
-use windlass_ps_core::coordinator::Copy;
+use windlass_ps_core::coordinator::ReplicaInfo;
 use windlass_ps_core::replica::{Gate, Refused, Standby};
 use windlass_ps_core::shard::LoggedFloats;
 
@@ -300,7 +300,7 @@ impl World<'_> {
     }
 
     /// A server's description of its copies when it joins.
-    pub(super) fn copies_of(&self, server: ServerId) -> Vec<Copy> {
+    pub(super) fn copies_of(&self, server: ServerId) -> Vec<ReplicaInfo> {
         if !self.has_replicas() {
             return Vec::new();
         }
@@ -339,7 +339,7 @@ fn copy(
     lineage: Lineage,
     is_primary: bool,
     of: &windlass_ps_core::shard::Shard<Brought>,
-) -> Copy {
+) -> ReplicaInfo {
     let (state, concluded, closed) = (of.state(), of.is_concluded(), of.closed().to_vec());
-    Copy { shard, lineage, is_primary, state, concluded, closed }
+    ReplicaInfo { shard, lineage, is_primary, state, concluded, closed }
 }

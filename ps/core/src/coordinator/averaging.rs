@@ -54,7 +54,7 @@ impl Coordinator {
     pub(super) fn restart_point_reported(&mut self, is_wanted: bool) {
         if let Some(averaging) = self.averaging.as_mut().filter(|_| is_wanted) {
             (averaging.is_requested, averaging.is_ready) = (false, true);
-            self.checkpoints.asked = false;
+            self.checkpoints.clear_request();
         }
     }
 
@@ -69,9 +69,7 @@ impl Coordinator {
         // Until the flush is done, the event log may lack records that the restart point holds.
         if averaging.is_ready && self.flushes.is_done(averaging.restart_point.1) {
             averaging.is_ready = false;
-            let is_asked_again = self.checkpoints.asked;
             self.open_checkpoint(now);
-            self.checkpoints.asked = is_asked_again;
             self.cut(BTreeMap::new(), out);
         } else if !averaging.is_ready && !averaging.is_requested && self.checkpoints.is_due(now, 0) {
             // Shard 0 counts the steps between checkpoints itself, so that the signal comes with a definite call.

@@ -69,18 +69,18 @@ pub(super) struct Checkpoints {
     /// The plan's interval in seconds, if slow checkpoints lengthen it.
     adaptive_from_s: Option<u64>,
     /// In an averaging run, how long the latest restart point took to reach the servers.
-    pub(super) upload_us: u64,
+    upload_us: u64,
     /// Whether shards apply pushes by themselves, and so have to pause.
     pauses: bool,
     next: u64,
     /// Whether one is wanted now.
-    pub(super) asked: bool,
+    asked: bool,
     running: Option<Running>,
     /// When the last one was begun, and at which step.
     since: (Time, u64),
     /// The earliest time at which a checkpoint that has failed is tried again.
     not_before: Time,
-    pub(super) status: CheckpointStatus,
+    status: CheckpointStatus,
     /// If the run is to end after the checkpoint that is being taken: why, and when at the latest.
     last: Option<(String, Time)>,
 }
@@ -131,6 +131,29 @@ impl Checkpoints {
             },
             last: None,
         }
+    }
+
+    /// Starts over from the copies on the servers, and keeps the record of earlier checkpoints.
+    pub(super) fn after_failover(&mut self, plan: &Plan, restore: &Restore, now: Time) {
+        let status = CheckpointStatus { is_kept: true, ..self.status() };
+        *self = Self::new(plan, status.lineage, Some(restore), now);
+        self.status = status;
+    }
+
+    pub(super) fn status(&self) -> CheckpointStatus {
+        self.status.clone()
+    }
+
+    pub(super) fn request(&mut self) {
+        self.asked = true;
+    }
+
+    pub(super) fn clear_request(&mut self) {
+        self.asked = false;
+    }
+
+    pub(super) fn uploaded_in(&mut self, upload_us: u64) {
+        self.upload_us = upload_us;
     }
 
     /// Whether the run is shutting down, and waits only for its last checkpoint.
@@ -209,10 +232,14 @@ impl Coordinator {
             incarnations: lives.map(|(&id, w)| (id, w.incarnation)).collect(),
             open: self.closing.open(),
             rounds: self.rounds.as_ref().map_or(0, |rounds| rounds.closed()),
-            concluded: self.study.is_concluded
+            concluded: self.federated.is_concluded()
                 || self.rounds.as_ref().is_some_and(|rounds| rounds.is_concluded()),
             study_rounds: self.plan.study_rounds(),
-            recent_norms: self.plan.aggregation.norm_max.map_or_else(Vec::new, |_| self.guard.recent_norms()),
+            recent_norms: self
+                .plan
+                .aggregation
+                .norm_max
+                .map_or_else(Vec::new, |_| self.federated.guard.recent_norms()),
             examples: self.progress.examples(),
             steps: self.progress.steps(),
         }
@@ -232,7 +259,7 @@ impl Coordinator {
     /// Ends the run: after a last checkpoint if there is time for one, or with the result if that is being
     /// collected.
     pub(super) fn shut_down(&mut self, now: Time, reason: String, out: &mut Vec<Effect>) {
-        if let Some((_, why)) = &self.unstored {
+        if let Some(why) = self.completion.store_error() {
             self.fail(format!("{reason}; {}", not_written(why)), out);
             return;
         }
@@ -310,7 +337,7 @@ impl Coordinator {
         let mut dead = self.workers.iter().filter(|(_, w)| w.member && w.state == WorkerState::Dead);
         dead.find_map(|(id, worker)| {
             // A worker that died after the checkpoint began may have sent its residuals.
-            let owes_residuals = !worker.has_finished() && !self.stages.stage.is_idle();
+            let owes_residuals = !worker.has_finished() && !self.stages.is_idle();
             if self.plan.codecs.push.is_biased() && owes_residuals && worker.lost_at <= running.began {
                 return Some(format!("{id} died, and its compression residuals were lost with it"));
             }
@@ -364,7 +391,6 @@ impl Coordinator {
         let number = self.checkpoints.next;
         let checkpoints = &mut self.checkpoints;
         checkpoints.next += 1;
-        checkpoints.asked = false;
         checkpoints.since = (now, steps);
         checkpoints.status.begun += 1;
         checkpoints.running = Some(Running {
@@ -382,6 +408,7 @@ impl Coordinator {
 
     fn begin_checkpoint(&mut self, now: Time, out: &mut Vec<Effect>) {
         let number = self.open_checkpoint(now);
+        self.checkpoints.clear_request();
         match self.checkpoints.pauses {
             true => self.to_all_shards(&Order::Pause { checkpoint: number }, out),
             false => self.cut(BTreeMap::new(), out),

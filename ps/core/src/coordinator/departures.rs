@@ -19,7 +19,7 @@ impl Coordinator {
     ) {
         let Some(id) = self.worker_at(session) else { return };
         let (is_elastic, is_over) = (self.is_elastic(), self.is_over());
-        let is_early = !(report.finished && (self.has_all() || self.stages.stage.is_idle()));
+        let is_early = !(report.finished && (self.has_all() || self.stages.is_idle()));
         if self.plan.is_federation() && is_early && !is_over {
             self.workers.entry(id).and_modify(|worker| worker.report = report);
             return self.withdraw(now, id, "it left before the end", out);
@@ -72,9 +72,8 @@ impl Coordinator {
         silent: bool,
         out: &mut Vec<Effect>,
     ) {
-        self.observers.retain(|&s| s != session);
-        self.unplaced.retain(|&s| s != session);
-        self.starting.retain(|_, (reporter, _)| *reporter != session);
+        self.observers.remove(session);
+        self.startup.reporter_lost(session);
         if let Some(id) = self.worker_at(session) {
             let state = if silent { WorkerState::Silent } else { WorkerState::Dead };
             self.gone(now, id, state, why, out);
@@ -225,7 +224,7 @@ impl Coordinator {
     /// void.
     pub(super) fn leave_open_step(&mut self, id: WorkerId) {
         self.closing.depart(id, self.rejoin == Rejoin::Redo);
-        self.guard.retain(|entry| entry.worker != id);
+        self.federated.guard.retain(|entry| entry.worker != id);
         if let Some(rounds) = &mut self.rounds {
             rounds.void(id);
         }

@@ -8,12 +8,14 @@
 //! has, and each shard delivers its result. The loss of a server before that is handled as during the
 //! training.
 
+use std::collections::BTreeSet;
+
 use windlass_common::ids::{ServerId, ShardId, WorkerId};
 use windlass_common::plan::Membership;
 use windlass_common::wire::{Order, Phase, WorkerState};
 
 use super::members::Worker;
-use super::{Coordinator, Effect, FINISHED_WITHIN_S, RESULT_WITHIN_S, STORED_AGAIN_S};
+use super::{Coordinator, Effect, FINISHED_WITHIN_S, RESULT_WITHIN_S, STORE_RETRY_S, TimedError};
 use crate::{SessionId, Time};
 
 /// Why there is no result.
@@ -21,11 +23,63 @@ pub(super) fn not_written(why: &str) -> String {
     format!("could not write the final model: {why}")
 }
 
+/// The progress of a run from the end of training to its saved model.
+#[derive(Debug, Default)]
+pub(super) struct Completion {
+    all_done: bool,
+    leaving_since: Option<Time>,
+    /// When collecting the final parameters began, or last made progress.
+    collecting_since: Option<Time>,
+    delivered: BTreeSet<ShardId>,
+    store_error: Option<TimedError>,
+}
+
+impl Completion {
+    /// Whether the shards have been told that no worker will push again.
+    pub(super) fn all_done(&self) -> bool {
+        self.all_done
+    }
+
+    /// Returns when the wait for the workers to leave began. The first call begins it.
+    pub(super) fn await_leaving(&mut self, now: Time) -> Time {
+        *self.leaving_since.get_or_insert(now)
+    }
+
+    /// Restarts the timeout for the final parameters, which are still arriving.
+    pub(super) fn extend_collection(&mut self, now: Time) {
+        self.collecting_since = self.collecting_since.map(|_| now);
+    }
+
+    /// Why the final model could not be saved.
+    pub(super) fn store_error(&self) -> Option<&str> {
+        self.store_error.as_ref().map(|error| error.reason.as_str())
+    }
+}
+
 impl Coordinator {
     /// Whether a shard of this server has not delivered its part of the result.
     pub(super) fn lacks_result_of(&self, server: ServerId) -> bool {
-        let of_it = |shard: &ShardId| self.primary(*shard) == server;
-        (0..self.plan.cluster.shards()).map(ShardId).filter(of_it).any(|s| !self.results.contains_key(&s))
+        self.missing_results().any(|shard| self.primary(shard) == server)
+    }
+
+    /// The shards that have not delivered their final parameters.
+    pub(super) fn missing_results(&self) -> impl Iterator<Item = ShardId> {
+        (0..self.plan.cluster.shards())
+            .map(ShardId)
+            .filter(|shard| !self.completion.delivered.contains(shard))
+    }
+
+    pub(super) fn result_delivered(&mut self, shard: ShardId, out: &mut Vec<Effect>) {
+        self.completion.delivered.insert(shard);
+        if self.phase == Phase::Finishing && self.missing_results().next().is_none() {
+            out.push(Effect::Store);
+        }
+    }
+
+    /// Makes the current parameters the result.
+    pub(super) fn conclude_training(&mut self, out: &mut Vec<Effect>) {
+        self.completion.all_done = true;
+        self.to_all_shards(&Order::Conclude, out);
     }
 
     /// Collects the result when no worker is active. Once a worker was told that the training has reached its
@@ -37,9 +91,9 @@ impl Coordinator {
             && self.first_finished().is_some()
             && self.workers.values().all(|w| !w.is_active())
         {
-            if self.stages.stage.is_idle() && !std::mem::replace(&mut self.all_done, true) {
+            if self.stages.is_idle() && !self.completion.all_done {
                 // Workers have left without asking for the result, and observers still wait for snapshots.
-                self.to_all_shards(&Order::Conclude, out);
+                self.conclude_training(out);
             }
             self.phase = Phase::Finishing;
             self.settle_the_lost(out);
@@ -78,12 +132,11 @@ impl Coordinator {
         let has_ended = |w: &Worker| w.is_done || w.state == WorkerState::Left || has_all && !w.is_active();
         let is_asked = self.plan.study.is_none() && self.workers.values().any(|w| w.is_done);
         let is_asked = is_asked && self.are_finishes_flushed();
-        if self.phase == Phase::Training && !self.all_done && is_asked && members.all(has_ended) {
+        if self.phase == Phase::Training && !self.completion.all_done && is_asked && members.all(has_ended) {
             if self.plan.training.share.is_some() {
                 self.apply_trailing_pushes(self.now, out);
             }
-            self.all_done = true;
-            self.to_all_shards(&Order::Conclude, out);
+            self.conclude_training(out);
         }
     }
 
@@ -104,21 +157,21 @@ impl Coordinator {
     /// are nowhere else.
     pub(super) fn not_stored(&mut self, now: Time, why: String) {
         if self.phase == Phase::Finishing {
-            self.unstored = Some((now, why));
+            self.completion.store_error = Some(TimedError { at: now, reason: why });
         }
     }
 
     /// Collects the result, and writes it again if that has failed.
     pub(super) fn finish(&mut self, now: Time, out: &mut Vec<Effect>) {
-        if let Some((at, _)) = &mut self.unstored {
-            if now >= at.plus_seconds(STORED_AGAIN_S) {
+        if let Some(TimedError { at, .. }) = &mut self.completion.store_error {
+            if now >= at.plus_seconds(STORE_RETRY_S) {
                 *at = now;
                 out.push(Effect::Store);
             }
             return;
         }
         self.give_up_ending(now, out);
-        let since = *self.finishing.get_or_insert(now);
+        let since = *self.completion.collecting_since.get_or_insert(now);
         if now >= since.plus_seconds(RESULT_WITHIN_S) {
             let reason = format!("{} for {RESULT_WITHIN_S} s", self.status().waiting);
             self.fail(reason, out);
@@ -137,11 +190,11 @@ impl Coordinator {
         let (Some(left), Phase::Training, None) = (self.first_finished(), self.phase, self.plan.study) else {
             return;
         };
-        if self.stages.stage.is_idle() && !self.all_done {
+        if self.stages.is_idle() && !self.completion.all_done {
             // Idle workers may take as long as they like.
             return;
         }
-        let since = *self.ending.get_or_insert(now);
+        let since = self.completion.await_leaving(now);
         let transferred = self.workers.values().map(|worker| worker.transferred).fold(since, Time::max);
         let is_finished = self.has_all();
         if !is_finished && now >= since.plus_seconds(FINISHED_WITHIN_S) {
@@ -163,7 +216,7 @@ impl Coordinator {
     /// Whether the training has all its rounds or examples, or nobody is left who would go on with it.
     pub(super) fn has_all(&self) -> bool {
         match &self.rounds {
-            _ if self.all_done => true,
+            _ if self.completion.all_done => true,
             Some(rounds) => rounds.are_over(),
             None => self.progress.examples_most() >= self.plan.examples_target(),
         }

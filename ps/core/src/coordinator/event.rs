@@ -10,7 +10,7 @@ use windlass_common::wire::{
 };
 
 use super::checkpoints::Complete;
-use super::replica_placement::Copy;
+use super::replica_placement::ReplicaInfo;
 use crate::SessionId;
 
 /// What can happen to the coordinator.
@@ -34,7 +34,7 @@ pub enum Event {
         /// The address at which workers reach it.
         address: String,
         /// The copies of shards that it has from earlier lineages of the run.
-        copies: Vec<Copy>,
+        copies: Vec<ReplicaInfo>,
     },
     /// A worker asks to take part.
     WorkerJoined {

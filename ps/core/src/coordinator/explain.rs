@@ -5,13 +5,13 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use windlass_common::ids::{ServerId, ShardId, WorkerId};
+use windlass_common::ids::{ServerId, WorkerId};
 use windlass_common::plan::Membership;
 use windlass_common::wire::{CheckpointStatus, Phase, ShardStatus, Status, WorkerState, WorkerStatus};
 
-use super::Coordinator;
 use super::members::Worker;
 use super::rounds::Rounds;
+use super::{Coordinator, TimedError};
 
 /// A training that has not begun after this many seconds is mentioned.
 const GATHERING_S: u64 = 5;
@@ -35,23 +35,21 @@ pub(super) fn waiting(of: &Coordinator) -> String {
         (Phase::Gathering, _) if of.plan.study.is_some() => {
             of.describe_wait(of.awaited_sites(of.now).max(of.quorum()))
         }
-        (Phase::Gathering, _) if of.loading_since.is_some() => {
+        (Phase::Gathering, _) if of.startup.is_loading() => {
             let names: Vec<String> = of.loading().map(|id| id.to_string()).collect();
             format!("loading the data on {}", names.join(", "))
         }
         (Phase::Gathering, _) => match missing(of) {
-            _ if let Some((_, why)) = &of.unwritten => why.clone(),
+            _ if let Some(why) = of.placement.write_error() => why.to_owned(),
             missing if missing.is_empty() => {
                 "all processes have joined; waiting for the servers to be ready".into()
             }
             missing => format!("waiting for {missing} to join"),
         },
         (Phase::Finishing, _) => {
-            let shards = (0..of.plan.cluster.shards()).map(ShardId);
-            let missing = shards.filter(|shard| !of.results.contains_key(shard));
-            let names: Vec<String> = missing.map(|shard| shard.to_string()).collect();
+            let names: Vec<String> = of.missing_results().map(|shard| shard.to_string()).collect();
             match names.is_empty() {
-                true if of.unstored.is_some() => unwritten(of),
+                true if of.completion.store_error().is_some() => unwritten(of),
                 true => "writing the final model".into(),
                 false => format!("waiting for the final parameters of {}", names.join(", ")),
             }
@@ -83,8 +81,8 @@ pub(super) fn waiting(of: &Coordinator) -> String {
 
 /// Which file of the run cannot be written, and what becomes of that; empty if all can.
 pub(super) fn unwritten(of: &Coordinator) -> String {
-    match (&of.unstored, of.unwritten_log.as_str()) {
-        (Some((_, why)), _) => format!(
+    match (of.completion.store_error(), of.unwritten_log.as_str()) {
+        (Some(why), _) => format!(
             "the trained model cannot be saved yet: {why}; free up disk space to let the run finish, or \
              press Ctrl-C to exit without the model"
         ),
@@ -155,8 +153,8 @@ pub(super) fn advice(of: &Coordinator, status: &Status) -> Vec<String> {
 }
 
 fn of_gathering(of: &Coordinator, status: &Status) -> Option<String> {
-    let waited = of.now.seconds_since(of.began);
-    if waited < GATHERING_S || of.loading_since.is_some() {
+    let waited = of.now.seconds_since(of.startup.began());
+    if waited < GATHERING_S || of.startup.is_loading() {
         return None;
     }
     let left = of.plan.cluster.join_deadline_s.saturating_sub(waited);
@@ -217,8 +215,9 @@ fn of_standbys(of: &Coordinator, status: &Status) -> Option<String> {
 
 /// Names the standbys that have not been filled for some time, and why.
 fn of_unfilled_standbys(of: &Coordinator) -> impl Iterator<Item = String> {
-    let late = of.unfilled.iter().filter(|(_, (since, _))| of.now.seconds_since(*since) >= UNFILLED_S);
-    late.map(|(shard, (since, why))| {
+    let late =
+        of.placement.standby_errors().filter(|(_, error)| of.now.seconds_since(error.at) >= UNFILLED_S);
+    late.map(|(shard, TimedError { at: since, reason: why })| {
         let primary = of.primary(*shard);
         format!(
             "The standby of {shard} has failed to sync for {} s ({why}). Until a retry succeeds, a failure \
@@ -310,7 +309,7 @@ fn of_holding(of: &Coordinator, status: &Status, worker: &WorkerStatus) -> Optio
     let blocked = status.blocked.iter().filter(|b| b.wait.workers().contains(&id));
     let longest = blocked.max_by_key(|b| b.since_us)?;
     let stall_deadline_s = of.plan.cluster.stall_deadline_s;
-    let elapsed_us = of.now.0.saturating_sub(of.began.0);
+    let elapsed_us = of.now.0.saturating_sub(of.startup.began().0);
     let step_us = elapsed_us.saturating_sub(longest.since_us) / longest.step.0.max(1);
     let usual_us = step_us.saturating_mul(HOLDING_STEPS).min(stall_deadline_s.saturating_mul(500_000));
     if longest.since_us < HOLDING_US.max(usual_us) {

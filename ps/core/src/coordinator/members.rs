@@ -23,7 +23,7 @@ const TRANSFER_BYTES_MIN: u64 = 128 << 10;
 
 /// A worker, as the coordinator knows it.
 #[derive(Debug)]
-pub(super) struct Worker {
+pub(crate) struct Worker {
     pub(super) state: WorkerState,
     pub(super) session: Option<SessionId>,
     /// Its process id, by its own account.
@@ -168,7 +168,7 @@ impl Coordinator {
 
     /// The workers that take part, that every shard knows and that are yet to push, in order of rank.
     pub(super) fn ready(&self) -> Vec<WorkerId> {
-        let is_idle = self.stages.stage.is_idle();
+        let is_idle = self.stages.is_idle();
         self.workers.iter().filter(|(_, w)| w.is_training() && !is_idle).map(|(&id, _)| id).collect()
     }
 
@@ -176,7 +176,7 @@ impl Coordinator {
     pub(super) fn workers_to_begin(&self) -> usize {
         let excused = self.workers.values().filter(|w| self.is_excused(w)).count();
         let planned = (self.plan.cluster.workers as usize).saturating_sub(excused);
-        planned.min(self.federation.awaited_max.unwrap_or(planned)).max(1)
+        self.federated.awaited_of(planned).max(1)
     }
 
     /// Whether training may begin without a worker that has joined and has gone again of its own accord. A worker
@@ -215,7 +215,7 @@ impl Coordinator {
             out.push(Effect::Send { session, body: Body::Refused(Reject::Ended) });
             return;
         }
-        if self.study.is_revoked(id) {
+        if self.federated.is_revoked(id) {
             out.push(Effect::Send { session, body: Body::Refused(Reject::Revoked) });
             return;
         }
@@ -228,7 +228,7 @@ impl Coordinator {
             out.push(Effect::Send { session, body: Body::Refused(Reject::UnknownWorker { worker: id }) });
             return;
         };
-        self.starting.remove(&id);
+        self.startup.worker_joined(id);
         let incarnation = worker.incarnation.next();
         if let Some(earlier) = worker.session.take() {
             let found = worker.incarnation;
@@ -342,7 +342,7 @@ impl Coordinator {
         if let (Some(slowest), Apply::Immediate { .. } | Apply::Mix { .. }) = (slowest_then, apply) {
             next.step = next.step.max(slowest);
         }
-        if let (true, Apply::Hold { .. }) = (self.stages.stage.is_idle(), apply) {
+        if let (true, Apply::Hold { .. }) = (self.stages.is_idle(), apply) {
             // The open step is the first of the next training.
             next.step = step;
         }

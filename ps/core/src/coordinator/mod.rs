@@ -3,15 +3,14 @@
 mod averaging;
 mod checkpoints;
 mod closing;
-mod combiner;
 mod departures;
 mod ending;
 mod event;
 mod explain;
-mod federation;
+mod federated;
 mod flushes;
-mod guard;
 mod members;
+mod observers;
 mod posts;
 mod process_group;
 mod progress;
@@ -21,9 +20,6 @@ mod rounds;
 mod stages;
 mod start;
 mod status;
-mod study;
-mod study_start;
-mod validation;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,34 +29,30 @@ use windlass_common::ids::{
     ClientId, Incarnation, Lineage, MembershipVersion, RunId, ServerId, ShardId, Stage, Step, WorkerId,
 };
 use windlass_common::plan::{Mode, Plan};
-use windlass_common::wire::{
-    Body, Entry, Order, Phase, Reject, Replicas, Report, Resume, Stop, Welcome, WorkerReport,
-};
+use windlass_common::wire::{Body, Entry, Order, Phase, Report, Resume, Stop, Welcome, WorkerReport};
 
 pub use averaging::ROLLBACK_WITHIN_S;
 pub use checkpoints::{AGAIN_AFTER_S, Complete, INTERVAL_PER_COST, RunState, TAKEN_WITHIN_S};
-pub use combiner::{GlobalModel, Readiness};
 pub use event::{Effect, Event};
-pub use replica_placement::{Copy, PLACED_AGAIN_S, SEATED_WITHIN_S};
-pub use study::RESIDUALS_AWAITED_S;
-pub use study_start::{StudySize, waiting_for_sites};
+pub use federated::{GlobalModel, RESIDUALS_AWAITED_S, Readiness, StudySize, waiting_for_sites};
+pub use replica_placement::{FAILOVER_JOIN_TIMEOUT_S, PLACEMENT_RETRY_S, ReplicaInfo};
 pub use windlass_common::records::Placed;
 
 use crate::coordinator::averaging::Averaging;
 use crate::coordinator::checkpoints::Checkpoints;
 use crate::coordinator::closing::Closing;
-use crate::coordinator::combiner::Upstream;
-use crate::coordinator::federation::Federation;
+use crate::coordinator::ending::Completion;
+use crate::coordinator::federated::Federated;
 use crate::coordinator::flushes::Flushes;
-use crate::coordinator::guard::Guard;
 use crate::coordinator::members::Worker;
+use crate::coordinator::observers::Observers;
 use crate::coordinator::posts::Posts;
 use crate::coordinator::progress::Progress;
+use crate::coordinator::replica_placement::ReplicaPlacement;
 use crate::coordinator::rounds::Rounds;
 use crate::coordinator::stages::Stages;
+use crate::coordinator::start::Startup;
 use crate::coordinator::status::ShardReports;
-use crate::coordinator::study::Study;
-use crate::coordinator::validation::Validations;
 use crate::rules::{self, Rejoin};
 use crate::shard::ShardState;
 use crate::{SessionId, Time};
@@ -73,7 +65,7 @@ pub const FINISHED_WITHIN_S: u64 = 10;
 /// Seconds within which the shards deliver the result.
 pub const RESULT_WITHIN_S: u64 = 120;
 /// Seconds between two attempts to write the result.
-pub const STORED_AGAIN_S: u64 = 1;
+pub const STORE_RETRY_S: u64 = 1;
 /// The pushes held for a step are complete within this many seconds after a pull has begun to wait for
 /// nothing else. Otherwise they never will be, and the step is abandoned.
 pub const CLOSED_WITHIN_S: u64 = 3;
@@ -86,57 +78,30 @@ pub struct Coordinator {
     plan: Plan,
     run: RunId,
     lineage: Lineage,
-    /// The state that the run goes on from, if it does not begin anew.
+    /// The state to resume from, or `None` for a new run.
     restore: Option<Restore>,
     phase: Phase,
     membership: MembershipVersion,
     /// The time of the last event.
     now: Time,
-    began: Time,
-    /// When enough workers had joined, while the start waits for some of them to load their data.
-    loading_since: Option<Time>,
-    /// The workers whose processes are loading before they join: the session that reports it, and since when.
-    starting: BTreeMap<WorkerId, (SessionId, Time)>,
-    told: Time,
+    startup: Startup,
     servers: BTreeMap<ServerId, Server>,
-    /// The servers of each shard, once they have been decided, and the shards whose standby is complete.
-    placement: Vec<Replicas>,
-    full: BTreeSet<ShardId>,
-    /// Since when, and why, the standby of a shard could not be filled.
-    unfilled: BTreeMap<ShardId, (Time, String)>,
-    /// Since when, and why, the replica placement could not be written down.
-    unwritten: Option<(Time, String)>,
-    /// Servers that are to have no shards, and who has asked to drain another one that is being written down.
-    drained: Vec<ServerId>,
-    draining: Option<(SessionId, ServerId)>,
+    placement: ReplicaPlacement,
     workers: BTreeMap<WorkerId, Worker>,
     rejoin: Rejoin,
     /// The client assignment.
     hosts: ClientAssignment,
-    observers: Vec<SessionId>,
-    /// Those of them that wait to be told where the shards are.
-    unplaced: Vec<SessionId>,
+    observers: Observers,
     closing: Closing,
     rounds: Option<Rounds>,
-    federation: Federation,
-    guard: Guard,
-    validations: Validations,
-    study: Study,
-    upstream: Upstream,
+    federated: Federated,
     progress: Progress,
     shard_reports: ShardReports,
     checkpoints: Checkpoints,
-    results: BTreeMap<ShardId, ()>,
+    completion: Completion,
     failure: Option<String>,
     /// Whether it has failed by a worker's own fault, and would again.
     repeats: bool,
-    /// Whether every worker has done its part.
-    all_done: bool,
-    /// When the first worker left, and since when the result is being collected.
-    ending: Option<Time>,
-    finishing: Option<Time>,
-    /// When the result could not be written the last time, and why.
-    unstored: Option<(Time, String)>,
     /// Why a log of the run cannot be written; empty while it can.
     unwritten_log: String,
     stages: Stages,
@@ -157,7 +122,14 @@ struct Server {
     session: SessionId,
     address: String,
     /// The copies of shards that it has from earlier lineages.
-    copies: Vec<Copy>,
+    copies: Vec<ReplicaInfo>,
+}
+
+/// Why an operation that will be retried has failed, and when.
+#[derive(Debug)]
+struct TimedError {
+    at: Time,
+    reason: String,
 }
 
 /// The state that a run goes on from.
@@ -266,29 +238,16 @@ impl Coordinator {
             phase: Phase::Gathering,
             membership: state.membership,
             now,
-            began: now,
-            loading_since: None,
-            starting: BTreeMap::new(),
-            told: now,
+            startup: Startup::new(now),
             servers: BTreeMap::new(),
-            placement: Vec::new(),
-            full: BTreeSet::new(),
-            unfilled: BTreeMap::new(),
-            unwritten: None,
-            drained: Vec::new(),
-            draining: None,
+            placement: ReplicaPlacement::default(),
             workers: plan.cluster.possible_workers().map(worker).collect(),
             rejoin: rules::rejoin(&plan),
             hosts: plan.hosts(&planned),
-            observers: Vec::new(),
-            unplaced: Vec::new(),
+            observers: Observers::default(),
             closing: Closing::new(&plan, state.open),
             rounds,
-            federation: Federation::default(),
-            guard: Guard::new(&state.recent_norms),
-            validations: Validations::new(),
-            study: Study::new(plan.study.is_some() && state.concluded),
-            upstream: Upstream::default(),
+            federated: Federated::new(&plan, &state),
             progress: Progress::from(state.examples, state.steps),
             shard_reports: ShardReports::default(),
             stages: Stages::new(&plan, restore.as_ref().map_or(Stage(0), |restore| restore.stage)),
@@ -300,13 +259,9 @@ impl Coordinator {
             is_rank_exiting: false,
             checkpoints,
             restore,
-            results: BTreeMap::new(),
+            completion: Completion::default(),
             failure: None,
             repeats: false,
-            all_done: false,
-            ending: None,
-            finishing: None,
-            unstored: None,
             unwritten_log: String::new(),
             plan,
         }
@@ -353,7 +308,7 @@ impl Coordinator {
         );
         match event {
             Event::Roster(sites) => self.roster_changed(now, sites, out),
-            Event::Pooled { sites } => self.federation.awaited_max = Some(sites),
+            Event::Pooled { sites } => self.federated.await_at_most(sites),
             Event::Install(model) => self.install(now, &model, out),
             Event::Asked { session, number, question } => self.asked(session, number, question, out),
             Event::ServerJoined { session, server, address, copies } => {
@@ -373,7 +328,7 @@ impl Coordinator {
             Event::Heartbeat { session, step, local_steps, traffic } => {
                 self.heard(now, session, (step, local_steps), traffic, out)
             }
-            Event::ResultArriving => self.finishing = self.finishing.map(|_| now),
+            Event::ResultArriving => self.completion.extend_collection(now),
             Event::Metrics { session, metrics } => self.measured(session, metrics, out),
             Event::Exited { session, worker, process, how } => {
                 self.exited(now, session, worker, process, &how, out)
@@ -419,7 +374,7 @@ impl Coordinator {
                 let is_void = self.rejoin == Rejoin::Redo && self.incarnation(entry.worker) != incarnation;
                 if !is_void {
                     if self.plan.mode.local().is_some() {
-                        self.guard.arrived(shard, entry, squares);
+                        self.federated.guard.arrived(shard, entry, squares);
                     }
                     let is_complete = self.closing.arrived(shard, entry, step) && self.admits(entry, out);
                     if let Some(rounds) = &mut self.rounds {
@@ -450,19 +405,13 @@ impl Coordinator {
             Report::Replicated => self.replicated(shard, out),
             Report::NotReplicated { why } => self.not_replicated(now, shard, why),
             Report::StandbyLost { why } => self.standby_lost(shard, &why, out),
-            Report::Final { .. } => {
-                self.results.insert(shard, ());
-                if self.phase == Phase::Finishing && self.results.len() == self.plan.cluster.shards() as usize
-                {
-                    out.push(Effect::Store);
-                }
-            }
+            Report::Final { .. } => self.result_delivered(shard, out),
         }
     }
 
     /// Opens the next round, if the run has rounds.
     fn open_round(&mut self, now: Time, out: &mut Vec<Effect>) {
-        if self.rounds.is_none() || self.stages.stage.is_idle() || self.stop_if_exhausted(out) {
+        if self.rounds.is_none() || self.stages.is_idle() || self.stop_if_exhausted(out) {
             return;
         }
         if self.awaits_upstream() || self.awaits_checkpoint(now, out) {
@@ -485,7 +434,7 @@ impl Coordinator {
         let cohort = match &self.rounds {
             Some(rounds) => rounds.verdict(now, |id| self.workers.get(&id).is_none_or(|w| !w.is_active())),
             // The shards have been told that the training is over, or are about to be.
-            None if self.all_done || self.study.is_concluded => None,
+            None if self.completion.all_done() || self.federated.is_concluded() => None,
             None => self.closing.verdict(|| !self.ready().is_empty()),
         };
         let cohort = cohort.and_then(|cohort| self.unless_waiting(now, cohort));
@@ -511,7 +460,7 @@ impl Coordinator {
         let (step, ready) = (self.closing.open(), self.ready());
         let has_reached_target = self.summarize_validations(out);
         self.closing.close(&cohort, &ready);
-        self.guard.accept(&cohort);
+        self.federated.guard.accept(&cohort);
         if let Some(rounds) = &mut self.rounds {
             rounds.close();
             if has_reached_target {
@@ -569,49 +518,25 @@ impl Coordinator {
         }
     }
 
-    /// Welcomes an observer, or, if not `at_once`, leaves that until the shards are placed.
-    fn observer_joined(&mut self, session: SessionId, at_once: bool, out: &mut Vec<Effect>) {
-        if self.has_ended() {
-            out.push(Effect::Send { session, body: Body::Refused(Reject::Ended) });
-            return;
-        }
-        if self.observers.len() >= OBSERVERS_MAX {
-            let reason = Reject::TooManyObservers { most: OBSERVERS_MAX as u32 };
-            out.push(Effect::Send { session, body: Body::Refused(reason) });
-            return;
-        }
-        self.observers.push(session);
-        match at_once {
-            true => self.welcome_observer(session, out),
-            false => self.unplaced.push(session),
-        }
-    }
-
-    fn welcome_observer(&self, session: SessionId, out: &mut Vec<Effect>) {
-        out.push(Effect::Send { session, body: self.welcome(None, Resume::default(), Vec::new()) });
-        // The run may be over before the next status is sent.
-        out.push(Effect::Send { session, body: Body::Status(Box::new(self.status())) });
-    }
-
     fn welcome(&self, worker: Option<WorkerId>, next: Resume, clients: Vec<ClientId>) -> Body {
         Body::Welcome(Welcome {
             plan: self.plan.to_text(),
             plan_hash: self.plan.hash(),
             servers: if self.is_placed() { self.addresses() } else { Vec::new() },
-            placement: self.placement.clone(),
+            placement: self.placement.shards().to_vec(),
             next,
             clients,
             checkpoints: String::new(),
             begins: self.begins(),
             stage: self.stages.info(),
-            validates_only: worker.is_some_and(|id| self.study.is_validator(id)),
+            validates_only: worker.is_some_and(|id| self.federated.is_validator(id)),
         })
     }
 
     fn tick(&mut self, now: Time, out: &mut Vec<Effect>) {
         self.await_starting(now, out);
         match self.phase {
-            Phase::Gathering if self.loading_since.is_some() => self.await_loading(now, out),
+            Phase::Gathering if self.startup.is_loading() => self.await_loading(now, out),
             Phase::Gathering => self.gather(now, out),
             Phase::Training => {
                 self.expire_leases(now, out);
@@ -625,48 +550,7 @@ impl Coordinator {
             Phase::Finishing => self.finish(now, out),
             Phase::Done | Phase::Failed => {}
         }
-        if !self.observers.is_empty() {
-            let status = self.status();
-            for &session in &self.observers {
-                out.push(Effect::Send { session, body: Body::Status(Box::new(status.clone())) });
-            }
-        }
-    }
-
-    fn gather(&mut self, now: Time, out: &mut Vec<Effect>) {
-        self.place_if_possible(now, out);
-        if self.has_ended() {
-            return;
-        }
-        let missing = match (explain::missing(self), &self.unwritten) {
-            (_, Some((_, why))) => why.clone(),
-            (missing, None) if missing.is_empty() => "a shard is not ready: not all servers".to_owned(),
-            (missing, None) => missing,
-        };
-        let deadline = self.plan.cluster.join_deadline_s;
-        if self.plan.study.is_some() {
-            self.start_study_if_due(now, out);
-        } else if now >= self.began.plus_seconds(deadline) {
-            if self.has_quorum_of(|_, worker| worker.is_ready()) {
-                self.loading_since = Some(now);
-                return self.start_if_ready(now, out);
-            }
-            let reason = match &self.unwritten {
-                Some((_, why)) => format!("training could not start within {deadline} s: {why}"),
-                None => format!("{missing} did not join within {deadline} s"),
-            };
-            self.fail(reason, out);
-            return;
-        }
-        if self.phase == Phase::Gathering && now.seconds_since(self.told) >= NOT_YET_NOTICE_S {
-            self.told = now;
-            // Where there are standbys, servers are welcomed when it is written down which shards they have.
-            let waits = self.plan.cluster.replicas > 0 && !self.is_placed();
-            let servers = self.servers.values().filter(|_| waits).map(|s| s.session);
-            for session in self.workers.values().filter_map(|w| w.session).chain(servers) {
-                out.push(Effect::Send { session, body: Body::NotYet { missing: missing.clone() } });
-            }
-        }
+        self.send_status(out);
     }
 
     /// A process has failed. That ends the run, unless it is a site of a federation.
@@ -719,11 +603,8 @@ impl Coordinator {
 
     fn end(&mut self, phase: Phase, stop: Stop, out: &mut Vec<Effect>) {
         self.phase = phase;
-        let status = self.status();
-        for &session in &self.observers {
-            out.push(Effect::Send { session, body: Body::Status(Box::new(status.clone())) });
-        }
-        let sessions = self.workers.values().filter_map(|w| w.session).chain(self.observers.iter().copied());
+        self.send_status(out);
+        let sessions = self.workers.values().filter_map(|w| w.session).chain(self.observers.sessions());
         for session in sessions.chain(self.servers.values().map(|s| s.session)) {
             out.push(Effect::Send { session, body: Body::Stop(stop.clone()) });
         }

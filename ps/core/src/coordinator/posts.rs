@@ -40,7 +40,7 @@ impl Coordinator {
         too_long("the value of a post has", value.len(), POST_VALUE_BYTES_MAX)?;
         self.posts.insert(id, key.to_owned(), value);
         let latest = |(&id, worker): (&WorkerId, &Worker)| {
-            let is_blocked = worker.has_finished() && !self.stages.stage.is_idle();
+            let is_blocked = worker.has_finished() && !self.stages.is_idle();
             let may_post = worker.is_active() && !worker.is_done && !is_blocked;
             self.posts.find(id, key).or(may_post.then_some(&[][..]))
         };

@@ -11,33 +11,31 @@
 //! down how it closed steps. A shard remembers the last closing, and if no shard has got it, nobody has acted
 //! upon it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use windlass_common::ids::{Incarnation, Lineage, ServerId, ShardId, Step};
 use windlass_common::plan::Mode;
 use windlass_common::records::Placed;
-use windlass_common::wire::{
-    Begins, Body, CheckpointStatus, Entry, Order, Phase, Reject, ReplicaStatus, Replicas, Resume,
-};
+use windlass_common::wire::{Begins, Body, Entry, Order, Phase, Reject, ReplicaStatus, Replicas, Resume};
 
-use super::checkpoints::{Checkpoints, RunState};
+use super::checkpoints::RunState;
 use super::closing::Closing;
 use super::progress::Progress;
 use super::rounds::Rounds;
 use super::stages::Stages;
-use super::{Coordinator, Effect, Restore, Server};
+use super::{Coordinator, Effect, Restore, Server, TimedError};
 use crate::shard::ShardState;
 use crate::{SessionId, Time};
 
 /// A run that goes on from copies waits this many seconds for servers that it does not need for them.
-pub const SEATED_WITHIN_S: u64 = 1;
+pub const FAILOVER_JOIN_TIMEOUT_S: u64 = 1;
 /// Where the shards are is written down again after so many seconds, if that could not be done.
-pub const PLACED_AGAIN_S: u64 = 1;
+pub const PLACEMENT_RETRY_S: u64 = 1;
 
 /// A server's description of a copy of a shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Copy {
+pub struct ReplicaInfo {
     /// The shard.
     pub shard: ShardId,
     /// The lineage that the copy is in.
@@ -53,7 +51,7 @@ pub struct Copy {
 }
 
 /// Whether this server's copy is known to hold all that its shard has shown, since `placed` was decided last.
-fn is_sound(placed: &Placed, server: ServerId, copy: &Copy) -> bool {
+fn is_sound(placed: &Placed, server: ServerId, copy: &ReplicaInfo) -> bool {
     if copy.lineage == placed.lineage {
         return true;
     }
@@ -63,22 +61,53 @@ fn is_sound(placed: &Placed, server: ServerId, copy: &Copy) -> bool {
     placement.is_some_and(|replicas| replicas.primary == server) && from == Some(copy.lineage)
 }
 
+/// The servers of each shard, and the state of their standbys.
+#[derive(Debug, Default)]
+pub(super) struct ReplicaPlacement {
+    /// Empty until the placement has been decided.
+    shards: Vec<Replicas>,
+    /// The shards whose standby has a complete copy.
+    synced: BTreeSet<ShardId>,
+    /// The latest error of each standby that cannot be synced, with the time of its first.
+    standby_errors: BTreeMap<ShardId, TimedError>,
+    write_error: Option<TimedError>,
+    /// The servers that get no shards.
+    drained: Vec<ServerId>,
+    /// A request to drain a server, while the new placement is being saved.
+    draining: Option<(SessionId, ServerId)>,
+}
+
+impl ReplicaPlacement {
+    pub(super) fn shards(&self) -> &[Replicas] {
+        &self.shards
+    }
+
+    pub(super) fn standby_errors(&self) -> impl Iterator<Item = (&ShardId, &TimedError)> {
+        self.standby_errors.iter()
+    }
+
+    /// Why the placement could not be saved.
+    pub(super) fn write_error(&self) -> Option<&str> {
+        self.write_error.as_ref().map(|error| error.reason.as_str())
+    }
+}
+
 impl Coordinator {
     /// Whether the replica placement has been decided.
     pub(super) fn is_placed(&self) -> bool {
-        !self.placement.is_empty()
+        !self.placement.shards.is_empty()
     }
 
     /// Whether a server has no shards, so that nothing is lost with it: it has been drained, or the run has
     /// gone on without it.
     pub(super) fn has_no_shards(&self, server: ServerId) -> bool {
         let has = |replicas: &Replicas| replicas.primary == server || replicas.standby == Some(server);
-        self.plan.cluster.replicas > 0 && self.is_placed() && !self.placement.iter().any(has)
+        self.plan.cluster.replicas > 0 && self.is_placed() && !self.placement.shards.iter().any(has)
     }
 
     /// The server that has the primary of a shard.
     pub fn primary(&self, shard: ShardId) -> ServerId {
-        match self.placement.get(shard.index()) {
+        match self.placement.shards.get(shard.index()) {
             Some(replicas) => replicas.primary,
             None => self.plan.cluster.server_of(shard),
         }
@@ -93,7 +122,7 @@ impl Coordinator {
         &mut self,
         session: SessionId,
         server: ServerId,
-        (address, copies): (String, Vec<Copy>),
+        (address, copies): (String, Vec<ReplicaInfo>),
         out: &mut Vec<Effect>,
     ) {
         if self.has_ended() {
@@ -114,7 +143,7 @@ impl Coordinator {
             self.server_gone(reason, out);
             return;
         }
-        if self.is_placed() && self.drained.contains(&server) {
+        if self.is_placed() && self.placement.drained.contains(&server) {
             self.servers.insert(server, Server { session, address, copies });
             out.push(Effect::Send { session, body: self.welcome(None, Resume::default(), Vec::new()) });
             return;
@@ -133,14 +162,16 @@ impl Coordinator {
 
     /// Decides the replica placement, once all servers are there that are needed for it.
     pub(super) fn place_if_possible(&mut self, now: Time, out: &mut Vec<Effect>) {
-        let is_soon = |(since, _): &(Time, String)| now < since.plus_seconds(PLACED_AGAIN_S);
-        if self.is_placed() || self.has_ended() || self.unwritten.as_ref().is_some_and(is_soon) {
+        let is_soon = |error: &TimedError| now < error.at.plus_seconds(PLACEMENT_RETRY_S);
+        if self.is_placed() || self.has_ended() || self.placement.write_error.as_ref().is_some_and(is_soon) {
             return;
         }
         let is_complete = self.servers.len() == self.plan.cluster.servers as usize;
         let before = self.restore.as_ref().and_then(|restore| restore.placed.as_ref());
         let placed = match before {
-            Some(before) if is_complete || now >= self.began.plus_seconds(SEATED_WITHIN_S) => {
+            Some(before)
+                if is_complete || now >= self.startup.began().plus_seconds(FAILOVER_JOIN_TIMEOUT_S) =>
+            {
                 self.with_copies(before, is_complete)
             }
             None if is_complete => {
@@ -162,11 +193,12 @@ impl Coordinator {
     /// Where the shards are if the run goes on with the copies that servers have; `None` while one may yet
     /// come.
     fn with_copies(&self, before: &Placed, is_complete: bool) -> Result<Option<Placed>, String> {
-        let mut chosen = BTreeMap::<ShardId, (ServerId, &Copy)>::new();
+        let mut chosen = BTreeMap::<ShardId, (ServerId, &ReplicaInfo)>::new();
         for (&server, copy) in self.servers.iter().flat_map(|(id, s)| s.copies.iter().map(move |c| (id, c))) {
             // Sound copies hold all that was shown, and the primary's may hold more.
-            let rank =
-                |server, copy: &Copy| (copy.lineage, !before.drained.contains(&server), copy.is_primary);
+            let rank = |server, copy: &ReplicaInfo| {
+                (copy.lineage, !before.drained.contains(&server), copy.is_primary)
+            };
             let is_better =
                 chosen.get(&copy.shard).is_none_or(|&(at, other)| rank(at, other) < rank(server, copy));
             if is_sound(before, server, copy) && is_better {
@@ -181,7 +213,7 @@ impl Coordinator {
             return if is_complete { Err(why) } else { Ok(None) };
         }
         let open = chosen.values().map(|(_, copy)| copy.state.open).max().unwrap_or_default();
-        let is_one_behind = |copy: &Copy| copy.state.open == open || copy.state.open.next() == open;
+        let is_one_behind = |copy: &ReplicaInfo| copy.state.open == open || copy.state.open.next() == open;
         if !chosen.values().all(|(_, copy)| is_one_behind(copy)) {
             return Err("the copies of the shards are too many steps apart".into());
         }
@@ -213,11 +245,11 @@ impl Coordinator {
         if self.has_ended() {
             return;
         }
-        match (placed, self.draining.take()) {
+        match (placed, self.placement.draining.take()) {
             (Ok(placed), None) => self.go_on_at(now, placed, out),
-            (Err(why), None) => self.unwritten = Some((now, why)),
+            (Err(reason), None) => self.placement.write_error = Some(TimedError { at: now, reason }),
             (Ok(placed), Some((_, server))) => {
-                self.drained = placed.drained;
+                self.placement.drained = placed.drained;
                 if !self.has_no_shards(server) {
                     self.server_gone(format!("{server} is drained"), out);
                 }
@@ -232,7 +264,8 @@ impl Coordinator {
     /// The servers of the shards are these: whoever is there is told.
     fn go_on_at(&mut self, now: Time, placed: Placed, out: &mut Vec<Effect>) {
         let copies = self.copies_for(&placed);
-        (self.placement, self.drained, self.unwritten) = (placed.placement, placed.drained, None);
+        (self.placement.shards, self.placement.drained) = (placed.placement, placed.drained);
+        self.placement.write_error = None;
         let open = copies.iter().map(|copy| copy.state.open).max().unwrap_or_default();
         if !copies.is_empty() {
             self.restore_from(now, &copies, open);
@@ -253,11 +286,12 @@ impl Coordinator {
                 out.push(Effect::Order { shard: behind.shard, order: Order::Close { step, cohort } });
             }
         }
-        self.begin_when_placed(out);
+        self.admit(&[], out);
+        self.welcome_waiting_observers(out);
     }
 
     /// The copies that the primaries go on with, if there are any.
-    fn copies_for(&self, placed: &Placed) -> Vec<Copy> {
+    fn copies_for(&self, placed: &Placed) -> Vec<ReplicaInfo> {
         let chosen = (0..).map(ShardId).zip(placed.placement.iter().zip(&placed.from));
         let copy = |(shard, (replicas, from)): (ShardId, (&Replicas, &Option<Lineage>))| {
             let copies = &self.servers.get(&replicas.primary)?.copies;
@@ -266,7 +300,7 @@ impl Coordinator {
         chosen.filter_map(copy).collect()
     }
 
-    fn restore_from(&mut self, now: Time, copies: &[Copy], open: Step) {
+    fn restore_from(&mut self, now: Time, copies: &[ReplicaInfo], open: Step) {
         let Some(before) = self.restore.take() else { return };
         let states: Vec<ShardState> = copies.iter().map(|copy| copy.state.clone()).collect();
         let is_round = self.rounds.is_some();
@@ -300,18 +334,9 @@ impl Coordinator {
             self.rounds = Some(Rounds::new(&self.plan, fedavg, state.rounds, state.concluded));
         }
         self.progress = Progress::from(state.examples, state.steps);
-        let status = std::mem::take(&mut self.checkpoints.status);
-        self.checkpoints = Checkpoints::new(&self.plan, self.lineage, Some(&restore), now);
-        self.checkpoints.status = CheckpointStatus { is_kept: true, ..status };
+        self.checkpoints.after_failover(&self.plan, &restore, now);
         self.stages = Stages::new(&self.plan, restore.stage);
         self.restore = Some(restore);
-    }
-
-    fn begin_when_placed(&mut self, out: &mut Vec<Effect>) {
-        self.admit(&[], out);
-        for session in std::mem::take(&mut self.unplaced) {
-            self.welcome_observer(session, out);
-        }
     }
 
     /// The state that the shards begin with. The shell adds how much of each shard is in the log of the run.
@@ -334,10 +359,11 @@ impl Coordinator {
         if !self.observers.contains(&session) {
             return;
         }
-        let shards = (0..).map(ShardId).zip(&self.placement);
-        let bare =
-            shards.filter(|(_, replicas)| replicas.primary == server).find(|(s, _)| !self.full.contains(s));
-        let others = self.candidates(&self.drained).filter(|other| *other != server).count();
+        let shards = (0..).map(ShardId).zip(&self.placement.shards);
+        let bare = shards
+            .filter(|(_, replicas)| replicas.primary == server)
+            .find(|(s, _)| !self.placement.synced.contains(s));
+        let others = self.candidates(&self.placement.drained).filter(|other| *other != server).count();
         let reason = if self.plan.cluster.replicas == 0 {
             "its shards have no standbys; hint: start the run with `--replicas 1`".into()
         } else if server == ServerId(0) {
@@ -354,11 +380,12 @@ impl Coordinator {
             out.push(Effect::Send { session, body: Body::Refused(reason) });
             return;
         }
-        let (lineage, placement, mut drained) = (self.lineage, self.placement.clone(), self.drained.clone());
+        let (lineage, placement, mut drained) =
+            (self.lineage, self.placement.shards.clone(), self.placement.drained.clone());
         if !drained.contains(&server) {
             drained.push(server);
         }
-        self.draining = Some((session, server));
+        self.placement.draining = Some((session, server));
         out.push(Effect::Placed(Placed { lineage, from: vec![None; placement.len()], placement, drained }));
     }
 
@@ -367,32 +394,32 @@ impl Coordinator {
         if self.plan.cluster.replicas == 0 {
             return Vec::new();
         }
-        let shards = (0..).map(ShardId).zip(&self.placement);
+        let shards = (0..).map(ShardId).zip(&self.placement.shards);
         shards
             .map(|(shard, &Replicas { primary, standby })| {
-                let is_full = self.full.contains(&shard);
+                let is_full = self.placement.synced.contains(&shard);
                 ReplicaStatus { shard, primary, standby, is_full }
             })
             .collect()
     }
 
     pub(super) fn standby_lost(&mut self, shard: ShardId, why: &str, out: &mut Vec<Effect>) {
-        let standby = self.placement.get(shard.index()).and_then(|replicas| replicas.standby);
+        let standby = self.placement.shards.get(shard.index()).and_then(|replicas| replicas.standby);
         let whose = standby.map_or_else(String::new, |server| format!(" on {server}"));
         self.server_gone(format!("the standby of {shard}{whose} is lost: {why}"), out);
     }
 
     /// Notes that the standby of a shard could not be filled.
     pub(super) fn not_replicated(&mut self, now: Time, shard: ShardId, why: String) {
-        let since = self.unfilled.get(&shard).map_or(now, |(since, _)| *since);
-        self.unfilled.insert(shard, (since, why));
+        let at = self.placement.standby_errors.get(&shard).map_or(now, |error| error.at);
+        self.placement.standby_errors.insert(shard, TimedError { at, reason: why });
     }
 
     /// Notes that the standby of a shard is complete.
     pub(super) fn replicated(&mut self, shard: ShardId, out: &mut Vec<Effect>) {
-        self.unfilled.remove(&shard);
-        if self.full.insert(shard) {
-            let standby = self.placement.get(shard.index()).and_then(|replicas| replicas.standby);
+        self.placement.standby_errors.remove(&shard);
+        if self.placement.synced.insert(shard) {
+            let standby = self.placement.shards.get(shard.index()).and_then(|replicas| replicas.standby);
             out.push(Effect::Replicated { shard, standby: standby.unwrap_or_default() });
         }
     }

@@ -20,7 +20,7 @@ use crate::{SessionId, Time};
 /// The stage of a run.
 #[derive(Debug)]
 pub(super) struct Stages {
-    pub(super) stage: Stage,
+    stage: Stage,
     world: Vec<WorkerId>,
     /// The flush that follows the order to enter the stage. Workers pass the barrier when it is done.
     entered: u64,
@@ -31,6 +31,11 @@ pub(super) struct Stages {
 impl Stages {
     pub(super) fn new(plan: &Plan, stage: Stage) -> Self {
         Self { stage, world: plan.cluster.worker_ids().collect(), entered: 0, is_stopping: false }
+    }
+
+    /// Whether the run is between two trainings, or after the last.
+    pub(super) fn is_idle(&self) -> bool {
+        self.stage.is_idle()
     }
 
     pub(super) fn info(&self) -> StageInfo {
@@ -57,7 +62,7 @@ impl Coordinator {
             }
             Question::Publish { upload, has_state, counts, upload_us } => {
                 if has_state && self.averaging.is_some() {
-                    self.checkpoints.upload_us = upload_us;
+                    self.checkpoints.uploaded_in(upload_us);
                 }
                 worker.publishing = Some(Publishing { request, upload, has_state, counts, flush: None });
             }
@@ -241,7 +246,7 @@ impl Coordinator {
         self.open_round(now, out);
         self.stages.entered = self.flush(out);
         if !stage.is_idle() && self.averaging.is_none() && self.plan.checkpoints.every != Every::Never {
-            self.checkpoints.asked = true;
+            self.checkpoints.request();
             self.checkpoint_if_due(now, out);
         }
     }

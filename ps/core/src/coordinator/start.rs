@@ -1,10 +1,47 @@
 //! Decides when training starts: once enough workers have joined, and those present have loaded their data.
 
-use windlass_common::ids::WorkerId;
-use windlass_common::wire::{Order, Phase, WorkerState};
+use std::collections::BTreeMap;
 
-use super::{Coordinator, Effect};
+use windlass_common::ids::WorkerId;
+use windlass_common::wire::{Body, Order, Phase, WorkerState};
+
+use super::{Coordinator, Effect, NOT_YET_NOTICE_S, explain};
 use crate::{SessionId, Time};
+
+/// The timers of a run that waits for its processes.
+#[derive(Debug)]
+pub(super) struct Startup {
+    began: Time,
+    /// When enough workers had joined, while the start waits for some of them to load their data.
+    loading_since: Option<Time>,
+    /// The workers whose processes are loading before they join: the session that reports it, and since when.
+    starting: BTreeMap<WorkerId, (SessionId, Time)>,
+    /// When the waiting processes were last told which others are missing.
+    notified_at: Time,
+}
+
+impl Startup {
+    pub(super) fn new(now: Time) -> Self {
+        Self { began: now, loading_since: None, starting: BTreeMap::new(), notified_at: now }
+    }
+
+    /// When the join timeout began.
+    pub(super) fn began(&self) -> Time {
+        self.began
+    }
+
+    pub(super) fn is_loading(&self) -> bool {
+        self.loading_since.is_some()
+    }
+
+    pub(super) fn worker_joined(&mut self, id: WorkerId) {
+        self.starting.remove(&id);
+    }
+
+    pub(super) fn reporter_lost(&mut self, session: SessionId) {
+        self.starting.retain(|_, (reporter, _)| *reporter != session);
+    }
+}
 
 impl Coordinator {
     /// The connected workers that are still loading their data.
@@ -14,26 +51,27 @@ impl Coordinator {
 
     pub(super) fn worker_starting(&mut self, now: Time, session: SessionId, id: WorkerId) {
         if self.workers.contains_key(&id) {
-            self.starting.insert(id, (session, now));
+            self.startup.starting.insert(id, (session, now));
         }
     }
 
     /// Restarts the join timeout. The server stops reporting after the stall timeout.
     pub(super) fn server_loading(&mut self, now: Time) {
         if self.phase == Phase::Gathering {
-            self.began = now;
+            self.startup.began = now;
         }
     }
 
     /// Restarts the join and rejoin timeouts while a worker's process is loading, up to the stall timeout.
     pub(super) fn await_starting(&mut self, now: Time, out: &mut Vec<Effect>) {
         let timeout = self.plan.cluster.stall_deadline_s;
-        let overdue = self.starting.extract_if(.., |_, (_, since)| now >= since.plus_seconds(timeout)).min();
+        let overdue =
+            self.startup.starting.extract_if(.., |_, (_, since)| now >= since.plus_seconds(timeout)).min();
         if let (Some((id, _)), Phase::Gathering, false) = (overdue, self.phase, self.plan.is_federation()) {
             return self.fail(not_loaded(id, timeout), out);
         }
-        for &id in self.starting.keys() {
-            self.began = now;
+        for &id in self.startup.starting.keys() {
+            self.startup.began = now;
             self.workers.entry(id).and_modify(|worker| worker.starting_at = now);
         }
     }
@@ -52,19 +90,19 @@ impl Coordinator {
         if self.plan.study.is_some() {
             return self.start_study_if_due(now, out);
         }
-        let needed = if self.loading_since.is_some() { 1 } else { self.workers_to_begin() };
+        let needed = if self.startup.loading_since.is_some() { 1 } else { self.workers_to_begin() };
         if self.workers.values().filter(|w| w.is_ready()).count() < needed {
             return;
         }
         if self.loading().next().is_some() {
-            self.loading_since.get_or_insert(now);
+            self.startup.loading_since.get_or_insert(now);
             return;
         }
         self.start(now, out);
     }
 
     pub(super) fn start(&mut self, now: Time, out: &mut Vec<Effect>) {
-        self.loading_since = None;
+        self.startup.loading_since = None;
         self.phase = Phase::Training;
         self.closing.begin(&self.ready());
         self.give_up_sites(|worker| worker.state == WorkerState::Expected);
@@ -82,10 +120,47 @@ impl Coordinator {
         self.conclude_if_all_done(out);
     }
 
+    /// Waits for the planned processes to join.
+    pub(super) fn gather(&mut self, now: Time, out: &mut Vec<Effect>) {
+        self.place_if_possible(now, out);
+        if self.has_ended() {
+            return;
+        }
+        let missing = match (explain::missing(self), self.placement.write_error()) {
+            (_, Some(why)) => why.to_owned(),
+            (missing, None) if missing.is_empty() => "a shard is not ready: not all servers".to_owned(),
+            (missing, None) => missing,
+        };
+        let deadline = self.plan.cluster.join_deadline_s;
+        if self.plan.study.is_some() {
+            self.start_study_if_due(now, out);
+        } else if now >= self.startup.began.plus_seconds(deadline) {
+            if self.has_quorum_of(|_, worker| worker.is_ready()) {
+                self.startup.loading_since = Some(now);
+                return self.start_if_ready(now, out);
+            }
+            let reason = match self.placement.write_error() {
+                Some(why) => format!("training could not start within {deadline} s: {why}"),
+                None => format!("{missing} did not join within {deadline} s"),
+            };
+            self.fail(reason, out);
+            return;
+        }
+        if self.phase == Phase::Gathering && now.seconds_since(self.startup.notified_at) >= NOT_YET_NOTICE_S {
+            self.startup.notified_at = now;
+            // Where there are standbys, servers are welcomed when it is written down which shards they have.
+            let waits = self.plan.cluster.replicas > 0 && !self.is_placed();
+            let servers = self.servers.values().filter(|_| waits).map(|s| s.session);
+            for session in self.workers.values().filter_map(|w| w.session).chain(servers) {
+                out.push(Effect::Send { session, body: Body::NotYet { missing: missing.clone() } });
+            }
+        }
+    }
+
     /// Loading can take much longer than joining, so it is limited by the stall timeout.
     pub(super) fn await_loading(&mut self, now: Time, out: &mut Vec<Effect>) {
         self.start_if_ready(now, out);
-        let Some(since) = self.loading_since else { return };
+        let Some(since) = self.startup.loading_since else { return };
         let timeout = self.plan.cluster.stall_deadline_s;
         let first = self.loading().next();
         match first {
@@ -102,7 +177,7 @@ impl Coordinator {
                 self.give_up_the_lost(now, self.plan.cluster.rejoin_deadline_s, out);
             }
             // All workers have left, so the run waits for them to join again.
-            None => (self.loading_since, self.began) = (None, now),
+            None => (self.startup.loading_since, self.startup.began) = (None, now),
         }
     }
 }

@@ -140,7 +140,7 @@ impl Coordinator {
             shards: self.shard_reports.shards(now),
             tables: self.shard_reports.tables(),
             blocked: self.shard_reports.blocked(now),
-            checkpoints: self.checkpoints.status.clone(),
+            checkpoints: self.checkpoints.status(),
             placement: self.replica_statuses(),
             repeats: self.repeats,
             unwritten: explain::unwritten(self),

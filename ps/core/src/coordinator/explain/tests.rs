@@ -1,6 +1,6 @@
 //! Brings a coordinator into each situation and reads what it says.
 
-use windlass_common::ids::{ClientId, Incarnation, RunId, Sequence, Step, Version};
+use windlass_common::ids::{ClientId, Incarnation, RunId, Sequence, ShardId, Step, Version};
 use windlass_common::plan::{Clients, Fedavg, Hosting, LocalWork, Mode, Plan, Sampler, Weights};
 use windlass_common::wire::{Entry, Order, Report, Resume, ShardReport, Wait, WorkerReport};
 

@@ -62,7 +62,7 @@ impl Joining {
         }
     }
 
-    fn server(&mut self, session: u64, server: u32, copies: Vec<Copy>) {
+    fn server(&mut self, session: u64, server: u32, copies: Vec<ReplicaInfo>) {
         let (session, address) = (SessionId(session), format!("host{server}:7171"));
         self.tell(Event::ServerJoined { session, server: ServerId(server), address, copies });
     }
@@ -82,7 +82,7 @@ impl Joining {
     }
 }
 
-fn copy(shard: u32, lineage: u32, is_primary: bool) -> Copy {
+fn copy(shard: u32, lineage: u32, is_primary: bool) -> ReplicaInfo {
     let row = |worker| Row {
         worker: WorkerId(worker),
         member: true,
@@ -95,12 +95,12 @@ fn copy(shard: u32, lineage: u32, is_primary: bool) -> Copy {
     let workers = (0..2).map(row).collect();
     let state = ShardState { version: Version(6), workers, ..ShardState::default() };
     let (shard, lineage) = (ShardId(shard), Lineage(lineage));
-    Copy { shard, lineage, is_primary, state, concluded: false, closed: Vec::new() }
+    ReplicaInfo { shard, lineage, is_primary, state, concluded: false, closed: Vec::new() }
 }
 
 /// The copies of a server in a run whose standbys were all complete: its own shard, and that of the server
 /// before.
-fn all(server: u32) -> Vec<Copy> {
+fn all(server: u32) -> Vec<ReplicaInfo> {
     vec![copy(server, 4, true), copy((server + SERVERS - 1) % SERVERS, 4, false)]
 }
 
@@ -130,7 +130,7 @@ fn a_standby_is_promoted_when_its_primary_stays_away() {
     run.server(100, 0, all(0));
     run.server(102, 2, all(2));
     assert_eq!(run.placed(), None, "the primary of shard 1 may be about to come");
-    run.seconds(SEATED_WITHIN_S);
+    run.seconds(FAILOVER_JOIN_TIMEOUT_S);
     let placed = run.placed().unwrap();
     let expected = [replicas(0, Some(2)), replicas(2, Some(0)), replicas(2, Some(0))];
     assert_eq!(placed.placement, expected);
@@ -144,7 +144,7 @@ fn a_copy_of_who_was_deposed_is_not_taken() {
     let mut old = all(1);
     old.iter_mut().for_each(|copy| copy.lineage = Lineage(3));
     run.server(101, 1, old);
-    run.seconds(SEATED_WITHIN_S);
+    run.seconds(FAILOVER_JOIN_TIMEOUT_S);
     assert_eq!(run.placed(), None, "shard 1 may be on the server that is missing");
     assert!(!run.gives_up());
     run.server(102, 2, Vec::new());
@@ -249,7 +249,7 @@ fn a_server_that_only_coordinates_gets_no_shard_and_no_standby() {
     run.server(100, 0, Vec::new());
     run.server(101, 1, all(0));
     run.server(103, 3, all(2));
-    run.seconds(SEATED_WITHIN_S);
+    run.seconds(FAILOVER_JOIN_TIMEOUT_S);
     assert_eq!(
         run.placed().unwrap().placement,
         [replicas(1, Some(3)), replicas(3, Some(1)), replicas(3, Some(1))]

@@ -6,9 +6,9 @@ use windlass_common::ids::{Incarnation, WorkerId};
 use windlass_common::plan::{Mode, Plan};
 use windlass_common::wire::{Presence, Site, SiteKind};
 
-use super::members::Worker;
-use super::{Coordinator, Effect};
 use crate::Time;
+use crate::coordinator::members::Worker;
+use crate::coordinator::{Coordinator, Effect};
 
 /// The numbers of sites that follow from a study's `--sites` and its roster.
 #[derive(Clone, Copy, Debug)]
@@ -47,7 +47,7 @@ pub fn waiting_for_sites(ready: usize, awaited: usize, absent: &[&Site], finishe
 
 impl Coordinator {
     pub(super) fn study_size(&self) -> StudySize {
-        StudySize::new(&self.plan, self.study.sites.values())
+        StudySize::new(&self.plan, self.federated.sites.values())
     }
 
     fn is_present(&self, id: WorkerId) -> bool {
@@ -56,16 +56,16 @@ impl Coordinator {
 
     /// The training sites that are connected and have loaded their data, including those that are out of epochs.
     fn present_sites(&self) -> usize {
-        self.workers.keys().filter(|&&id| self.is_present(id) && self.study.trains(id)).count()
+        self.workers.keys().filter(|&&id| self.is_present(id) && self.federated.trains(id)).count()
     }
 
     fn absent_sites(&self) -> impl Iterator<Item = &Site> {
-        self.study.sites.values().filter(|site| site.trains() && !self.is_present(site.worker))
+        self.federated.sites.values().filter(|site| site.trains() && !self.is_present(site.worker))
     }
 
     /// Says how many of the `awaited` sites could train now, and which of the invited ones could not.
-    pub(super) fn describe_wait(&self, awaited: usize) -> String {
-        let trainers = self.study.sites.values().filter(|site| site.trains());
+    pub(crate) fn describe_wait(&self, awaited: usize) -> String {
+        let trainers = self.federated.sites.values().filter(|site| site.trains());
         let (finished, unfinished): (Vec<_>, Vec<_>) =
             trainers.partition(|site| self.workers.get(&site.worker).is_some_and(Worker::has_finished));
         let (ready, absent): (Vec<_>, Vec<_>) =
@@ -74,8 +74,8 @@ impl Coordinator {
     }
 
     /// The number of sites that the start still waits for, including those that are present.
-    pub(super) fn awaited_sites(&self, now: Time) -> usize {
-        let (cluster, since) = (&self.plan.cluster, self.study.quorum_since.unwrap_or(now));
+    pub(crate) fn awaited_sites(&self, now: Time) -> usize {
+        let (cluster, since) = (&self.plan.cluster, self.federated.quorum_since.unwrap_or(now));
         let is_within = |seconds| now < since.plus_seconds(seconds);
         let mut returning = self.sites_in_an_epoch(now.0.saturating_sub(since.0) / 1000);
         let awaits_planned = match &self.restore {
@@ -89,7 +89,7 @@ impl Coordinator {
         };
         let planned = if awaits_planned { self.study_size().awaited } else { 0 };
         let missing = self.absent_sites().filter(|site| returning.contains(&site.worker)).count();
-        planned.min(self.federation.awaited_max.unwrap_or(planned)).max(self.present_sites() + missing)
+        self.federated.awaited_of(planned).max(self.present_sites() + missing)
     }
 
     /// The sites that have been training since before the server's restart. They rejoin only when their epoch ends, so
@@ -102,17 +102,17 @@ impl Coordinator {
             return BTreeSet::new();
         }
         let had_joined = |id: &WorkerId| restore.state.incarnations.get(id) > Some(&Incarnation(0));
-        let training = self.study.sites.values().filter(|site| site.presence == Presence::Training);
+        let training = self.federated.sites.values().filter(|site| site.presence == Presence::Training);
         training.map(|site| site.worker).filter(had_joined).collect()
     }
 
-    pub(super) fn start_study_if_due(&mut self, now: Time, out: &mut Vec<Effect>) {
+    pub(crate) fn start_study_if_due(&mut self, now: Time, out: &mut Vec<Effect>) {
         let present = self.present_sites();
         if !self.is_placed() || (present < self.quorum() && !self.is_study_over()) {
-            self.study.quorum_since = None;
+            self.federated.quorum_since = None;
             return;
         }
-        self.study.quorum_since.get_or_insert(now);
+        self.federated.quorum_since.get_or_insert(now);
         if present >= self.awaited_sites(now) {
             self.start(now, out);
         }

@@ -9,23 +9,14 @@ use windlass_common::ids::{ClientId, WorkerId};
 use windlass_common::plan::Mode;
 use windlass_common::wire::{Entry, Phase, Reject, WorkerState};
 
-use super::members::Worker;
-use super::rounds::Rounds;
-use super::{Coordinator, Effect};
 use crate::Time;
-
-/// What the coordinator tracks for a federation.
-#[derive(Debug, Default)]
-pub(super) struct Federation {
-    /// Since when the run has been waiting for sites to return.
-    waiting_since: Option<Time>,
-    /// The most sites that the start waits for, if the others have already missed the join timeout.
-    pub(super) awaited_max: Option<usize>,
-}
+use crate::coordinator::members::Worker;
+use crate::coordinator::rounds::Rounds;
+use crate::coordinator::{Coordinator, Effect};
 
 impl Coordinator {
     /// The number of updates that a round needs.
-    pub(super) fn quorum(&self) -> usize {
+    pub(crate) fn quorum(&self) -> usize {
         match (self.plan.study, &self.plan.mode) {
             (Some(_), _) => self.plan.study_quorum(self.study_size().members),
             (None, Mode::Fedavg(fedavg)) => fedavg.quorum as usize,
@@ -34,9 +25,9 @@ impl Coordinator {
     }
 
     /// Whether this is a federation in which the sites that `counts` selects have enough clients for a quorum.
-    pub(super) fn has_quorum_of(&self, counts: impl Fn(WorkerId, &Worker) -> bool) -> bool {
+    pub(crate) fn has_quorum_of(&self, counts: impl Fn(WorkerId, &Worker) -> bool) -> bool {
         let hosts = (0..self.plan.clients.count).map(|client| self.hosts.of(ClientId(client)));
-        let hosts = hosts.filter(|id| self.study.trains(*id));
+        let hosts = hosts.filter(|id| self.federated.trains(*id));
         let selected = hosts.filter(|id| self.workers.get(id).is_some_and(|worker| counts(*id, worker)));
         self.plan.is_federation() && selected.take(self.quorum()).count() == self.quorum()
     }
@@ -57,11 +48,11 @@ impl Coordinator {
 
     fn needs_rounds(&self) -> bool {
         let is_concluded = self.rounds.as_ref().is_some_and(Rounds::is_concluded);
-        !(self.has_all() || is_concluded || self.stages.stage.is_idle() || self.is_exhausted())
+        !(self.has_all() || is_concluded || self.stages.is_idle() || self.is_exhausted())
     }
 
     /// Whether a federation cannot train until a site arrives.
-    pub(super) fn lacks_quorum(&self) -> bool {
+    pub(crate) fn lacks_quorum(&self) -> bool {
         self.plan.is_federation()
             && self.rounds.is_some()
             && self.needs_rounds()
@@ -69,14 +60,14 @@ impl Coordinator {
     }
 
     /// When the run stops waiting for sites to return. A site whose process is loading extends that.
-    pub(super) fn quorum_deadline(&self) -> Time {
-        let since = self.federation.waiting_since.unwrap_or(self.now);
+    pub(crate) fn quorum_deadline(&self) -> Time {
+        let since = self.federated.waiting_since.unwrap_or(self.now);
         let since = self.workers.values().map(|worker| worker.starting_at).fold(since, Time::max);
         since.plus_seconds(self.plan.cluster.rejoin_deadline_s)
     }
 
     /// The pushes with which a round that is over is closed, or `None` if it has to wait for a quorum instead.
-    pub(super) fn unless_waiting(&mut self, now: Time, cohort: Vec<Entry>) -> Option<Vec<Entry>> {
+    pub(crate) fn unless_waiting(&mut self, now: Time, cohort: Vec<Entry>) -> Option<Vec<Entry>> {
         if !self.plan.is_federation() || self.rounds.is_none() || cohort.len() >= self.quorum() {
             return Some(cohort);
         }
@@ -85,23 +76,23 @@ impl Coordinator {
         if !self.lacks_quorum() && !is_ending {
             return Some(Vec::new());
         }
-        self.federation.waiting_since.get_or_insert(now);
+        self.federated.waiting_since.get_or_insert(now);
         self.rounds.as_mut()?.suspend_deadline();
         None
     }
 
     /// Gives up sites that have been away for too long, and ends a run that has waited too long for a quorum.
-    pub(super) fn watch_sites(&mut self, now: Time, out: &mut Vec<Effect>) {
+    pub(crate) fn watch_sites(&mut self, now: Time, out: &mut Vec<Effect>) {
         let timeout = self.plan.cluster.rejoin_deadline_s;
         let is_overdue = |w: &Worker| w.is_lost() && now >= w.awaited_since().plus_seconds(timeout);
         self.give_up_sites(is_overdue);
         if !self.lacks_quorum() && self.workers.values().any(Worker::is_active) {
-            if let (Some(_), Some(rounds)) = (self.federation.waiting_since.take(), &mut self.rounds) {
+            if let (Some(_), Some(rounds)) = (self.federated.waiting_since.take(), &mut self.rounds) {
                 rounds.heard(now);
             }
             return;
         }
-        self.federation.waiting_since.get_or_insert(now);
+        self.federated.waiting_since.get_or_insert(now);
         if now < self.quorum_deadline() || self.plan.study.is_some() {
             return;
         }
@@ -122,7 +113,7 @@ impl Coordinator {
     }
 
     /// Stops waiting for these sites until they join again.
-    pub(super) fn give_up_sites(&mut self, is_given_up: impl Fn(&Worker) -> bool) {
+    pub(crate) fn give_up_sites(&mut self, is_given_up: impl Fn(&Worker) -> bool) {
         if let Some(rounds) = self.rounds.as_mut().filter(|_| self.plan.is_federation()) {
             let sites = self.workers.iter().filter(|(_, worker)| is_given_up(worker));
             sites.for_each(|(&id, _)| rounds.give_up(id));
@@ -130,14 +121,14 @@ impl Coordinator {
     }
 
     /// Disconnects a site that holds up the start or the end of training.
-    pub(super) fn dismiss(&mut self, now: Time, id: WorkerId, why: &str, out: &mut Vec<Effect>) {
+    pub(crate) fn dismiss(&mut self, now: Time, id: WorkerId, why: &str, out: &mut Vec<Effect>) {
         let still_s = self.plan.cluster.stall_deadline_s;
         self.refuse(id, Reject::Stalled { worker: id, still_s }, out);
         self.withdraw(now, id, why, out);
     }
 
     /// Ends the training of the remaining sites if they are too few for a quorum. Returns whether they are.
-    pub(super) fn stop_if_exhausted(&mut self, out: &mut Vec<Effect>) -> bool {
+    pub(crate) fn stop_if_exhausted(&mut self, out: &mut Vec<Effect>) -> bool {
         let is_exhausted = self.is_exhausted();
         if is_exhausted && self.plan.study.is_none() {
             self.ready().into_iter().for_each(|id| self.finish_stage(id, out));

@@ -4,54 +4,22 @@
 //! only once the previous one is in a checkpoint, so a restart of the server costs no site an epoch. Likewise it gives
 //! out the final model only once its end is in a checkpoint, because a site that has left does not return.
 
-use std::collections::BTreeMap;
+use windlass_common::wire::{Order, Phase, Reject, Site, SiteStatus};
 
-use windlass_common::ids::WorkerId;
-use windlass_common::wire::{Order, Phase, Reject, Site, SiteKind, SiteStatus};
-
-use super::members::Worker;
-use super::rounds::Rounds;
-use super::{Coordinator, Effect};
 use crate::Time;
+use crate::coordinator::members::Worker;
+use crate::coordinator::rounds::Rounds;
+use crate::coordinator::{Coordinator, Effect};
 
 /// A study waits only this many seconds for a checkpoint that needs its sites' residuals. A site sends them with its
 /// next request, which may follow a long epoch, or need the next round to be open.
 pub const RESIDUALS_AWAITED_S: u64 = 5;
 
-/// The roster of a study, and the progress of its start and its end.
-#[derive(Debug)]
-pub(super) struct Study {
-    pub(super) sites: BTreeMap<WorkerId, Site>,
-    /// Since when a quorum has been waiting for the other sites.
-    pub(super) quorum_since: Option<Time>,
-    /// Whether no further step closes, although the shards may not know that yet.
-    pub(super) is_concluded: bool,
-}
-
-impl Study {
-    pub(super) fn new(is_concluded: bool) -> Self {
-        Self { sites: BTreeMap::new(), quorum_since: None, is_concluded }
-    }
-
-    pub(super) fn is_validator(&self, id: WorkerId) -> bool {
-        self.sites.get(&id).is_some_and(|site| site.kind == SiteKind::Validator)
-    }
-
-    pub(super) fn is_revoked(&self, id: WorkerId) -> bool {
-        self.sites.get(&id).is_some_and(|site| site.is_revoked)
-    }
-
-    /// Whether a site's updates count.
-    pub(super) fn trains(&self, id: WorkerId) -> bool {
-        self.sites.get(&id).is_none_or(Site::trains)
-    }
-}
-
 impl Coordinator {
-    pub(super) fn roster_changed(&mut self, now: Time, sites: Vec<Site>, out: &mut Vec<Effect>) {
+    pub(crate) fn roster_changed(&mut self, now: Time, sites: Vec<Site>, out: &mut Vec<Effect>) {
         out.push(Effect::Sites(sites.clone()));
         // Revoking a site also closes its connection, and that news may arrive before the roster does.
-        for site in sites.iter().filter(|site| site.is_revoked && !self.study.is_revoked(site.worker)) {
+        for site in sites.iter().filter(|site| site.is_revoked && !self.federated.is_revoked(site.worker)) {
             if let Some(worker) = self.workers.get_mut(&site.worker).filter(|worker| worker.is_lost()) {
                 worker.why_lost = "it was revoked".into();
                 out.push(Effect::Membership {
@@ -60,8 +28,8 @@ impl Coordinator {
                 });
             }
         }
-        self.study.sites = sites.into_iter().map(|site| (site.worker, site)).collect();
-        let revoked = self.workers.iter().filter(|(id, w)| self.study.is_revoked(**id) && w.is_active());
+        self.federated.sites = sites.into_iter().map(|site| (site.worker, site)).collect();
+        let revoked = self.workers.iter().filter(|(id, w)| self.federated.is_revoked(**id) && w.is_active());
         for id in Vec::from_iter(revoked.map(|(&id, _)| id)) {
             self.refuse(id, Reject::Revoked, out);
             self.withdraw(now, id, "it was revoked", out);
@@ -72,16 +40,16 @@ impl Coordinator {
         }
     }
 
-    pub(super) fn site_statuses(&self) -> Vec<SiteStatus> {
+    pub(crate) fn site_statuses(&self) -> Vec<SiteStatus> {
         let status = |site: &Site| SiteStatus {
             site: site.clone(),
-            validation: self.validations.get(&site.worker).cloned(),
+            validation: self.federated.validations.get(&site.worker).cloned(),
         };
-        self.study.sites.values().map(status).collect()
+        self.federated.sites.values().map(status).collect()
     }
 
     /// Whether the next round, or the end, has to wait for a checkpoint, which this begins if necessary.
-    pub(super) fn awaits_checkpoint(&mut self, now: Time, out: &mut Vec<Effect>) -> bool {
+    pub(crate) fn awaits_checkpoint(&mut self, now: Time, out: &mut Vec<Effect>) -> bool {
         if self.plan.study.is_none() {
             return false;
         }
@@ -92,7 +60,7 @@ impl Coordinator {
     }
 
     /// Adds the sites that have joined to the open round.
-    pub(super) fn ask_arrivals(&mut self, out: &mut Vec<Effect>) {
+    pub(crate) fn ask_arrivals(&mut self, out: &mut Vec<Effect>) {
         let present = self.workers.iter().filter(|(_, worker)| worker.member && !worker.has_finished());
         let present = Vec::from_iter(present.map(|(&id, _)| id));
         let rounds = self.rounds.as_mut().filter(|_| self.plan.study.is_some());
@@ -106,8 +74,8 @@ impl Coordinator {
         self.plan.study_rounds().is_some_and(|rounds| self.closing.open().0 >= rounds)
     }
 
-    pub(super) fn is_study_over(&self) -> bool {
-        let is_concluded = self.study.is_concluded || self.rounds.as_ref().is_some_and(Rounds::are_over);
+    pub(crate) fn is_study_over(&self) -> bool {
+        let is_concluded = self.federated.is_concluded || self.rounds.as_ref().is_some_and(Rounds::are_over);
         is_concluded || self.has_all_steps() || self.is_study_exhausted()
     }
 
@@ -116,30 +84,30 @@ impl Coordinator {
     pub(super) fn is_study_exhausted(&self) -> bool {
         let needed = if self.rounds.is_some() { self.quorum() } else { 1 };
         let finished =
-            self.workers.iter().filter(|(id, w)| w.has_finished() && self.study.trains(**id)).count();
+            self.workers.iter().filter(|(id, w)| w.has_finished() && self.federated.trains(**id)).count();
         let is_short = finished > 0 && self.study_size().members.saturating_sub(finished) < needed;
         is_short && self.are_finishes_flushed()
     }
 
     /// Opens the next round, ends training or collects the result, if that has become possible.
-    pub(super) fn advance_study(&mut self, now: Time, out: &mut Vec<Effect>) {
+    pub(crate) fn advance_study(&mut self, now: Time, out: &mut Vec<Effect>) {
         if self.plan.study.is_none() || self.phase != Phase::Training {
             return;
         }
         if self.plan.is_combiner() {
             self.report_readiness(out);
-        } else if !self.all_done && self.is_study_over() {
+        } else if !self.completion.all_done() && self.is_study_over() {
             self.conclude_study();
             if self.awaits_checkpoint(now, out) {
                 return;
             }
             self.end_training(out);
         }
-        if !self.all_done {
+        if !self.completion.all_done() {
             return self.open_round_if_none(now, out);
         }
         let timeout = self.plan.cluster.stall_deadline_s;
-        if now >= self.ending.get_or_insert(now).plus_seconds(timeout) {
+        if now >= self.completion.await_leaving(now).plus_seconds(timeout) {
             // They can fetch the final model from the registry.
             let remaining = self.workers.iter().filter(|(_, worker)| worker.is_active()).map(|(&id, _)| id);
             for id in Vec::from_iter(remaining) {
@@ -153,11 +121,13 @@ impl Coordinator {
     }
 
     /// Decides that the current parameters are the result, and asks for a checkpoint that records this.
-    pub(super) fn conclude_study(&mut self) {
+    pub(crate) fn conclude_study(&mut self) {
         // The checkpoint after the last round already shows that no other follows.
-        let is_recorded = self.study.is_concluded || (self.rounds.is_some() && self.has_all_steps());
-        self.checkpoints.asked |= !is_recorded && !self.plan.is_combiner();
-        self.study.is_concluded = true;
+        let is_recorded = self.federated.is_concluded || (self.rounds.is_some() && self.has_all_steps());
+        if !is_recorded && !self.plan.is_combiner() {
+            self.checkpoints.request();
+        }
+        self.federated.is_concluded = true;
         if let Some(rounds) = &mut self.rounds {
             rounds.pause();
             rounds.conclude();
@@ -167,7 +137,6 @@ impl Coordinator {
     /// Lets the sites have the current parameters as the result.
     pub(super) fn end_training(&mut self, out: &mut Vec<Effect>) {
         self.conclude_study();
-        self.all_done = true;
-        self.to_all_shards(&Order::Conclude, out);
+        self.conclude_training(out);
     }
 }

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use windlass_common::ids::WorkerId;
 use windlass_common::wire::{Order, Validation};
 
-use super::{Coordinator, Effect};
+use crate::coordinator::{Coordinator, Effect};
 
 /// The latest result of each site.
 pub(super) type Validations = BTreeMap<WorkerId, Validation>;
 
 impl Coordinator {
     /// Records a site's result for the model of a round, or for the final model.
-    pub(super) fn validated(
+    pub(crate) fn validated(
         &mut self,
         worker: WorkerId,
         round: Option<u64>,
@@ -25,9 +25,9 @@ impl Coordinator {
         let newest = self.closing.open().0;
         let validation = Validation { round: round.unwrap_or(newest), examples, metrics };
         // A restarted combiner counts from 0 until it has a model, and its final model has a number of its own.
-        let is_renumbered = self.plan.is_combiner() && (self.awaits_upstream() || self.all_done);
+        let is_renumbered = self.plan.is_combiner() && (self.awaits_upstream() || self.completion.all_done());
         if is_renumbered && round >= Some(newest) {
-            self.upstream.early_validations.insert(worker, validation);
+            self.federated.upstream.early_validations.insert(worker, validation);
         } else if validation.round <= newest {
             self.record_validation(worker, validation, out);
         }
@@ -40,23 +40,25 @@ impl Coordinator {
         out: &mut Vec<Effect>,
     ) {
         // A site reports again if it rejoins in the same round.
-        let is_known = self.validations.get(&worker).is_some_and(|known| known.round == validation.round);
+        let is_known =
+            self.federated.validations.get(&worker).is_some_and(|known| known.round == validation.round);
         if !is_known && validation.examples > 0 {
-            self.validations.insert(worker, validation.clone());
+            self.federated.validations.insert(worker, validation.clone());
             out.push(Effect::Validation { worker, validation });
         }
     }
 
     /// Reports the weighted mean for the current model, just before that is replaced or delivered. Returns whether
     /// the model has reached the target of a study.
-    pub(super) fn summarize_validations(&self, out: &mut Vec<Effect>) -> bool {
+    pub(crate) fn summarize_validations(&self, out: &mut Vec<Effect>) -> bool {
         let round = self.closing.open().0;
-        let current = || self.validations.iter().filter(|(_, validation)| validation.round == round);
+        let current =
+            || self.federated.validations.iter().filter(|(_, validation)| validation.round == round);
         let sites = current().count() as u32;
         if sites == 0 {
             return false;
         }
-        let trainers = || current().filter(|(id, _)| self.study.trains(**id));
+        let trainers = || current().filter(|(id, _)| self.federated.trains(**id));
         let has_quorum = trainers().count() >= self.quorum();
         let accuracies = trainers().filter_map(|(_, validation)| validation.metric("accuracy")).count();
         let mean = Validation::mean(round, current().map(|(_, validation)| validation));

@@ -8,7 +8,7 @@ use windlass_common::exit::FailureKind;
 use windlass_common::ids::{ClientId, ShardId, Step, WorkerId};
 use windlass_common::wire::{Entry, Order, Outcome, Record};
 
-use super::{Coordinator, Effect};
+use crate::coordinator::{Coordinator, Effect};
 use crate::{SessionId, Time};
 
 /// Training has diverged once rejections have cost this many consecutive rounds their quorum. Without rounds, it has
@@ -21,7 +21,7 @@ const RECENT_MAX: usize = 32;
 
 /// The norms of held and of recently accepted updates.
 #[derive(Debug, Default)]
-pub(super) struct Guard {
+pub(crate) struct Guard {
     squares: BTreeMap<Entry, BTreeMap<ShardId, f64>>,
     recent: VecDeque<f64>,
     /// Whether the open round has lost an update.
@@ -36,24 +36,24 @@ impl Guard {
         Self { recent: recent_norms.iter().copied().collect(), ..Self::default() }
     }
 
-    pub(super) fn recent_norms(&self) -> Vec<f64> {
+    pub(crate) fn recent_norms(&self) -> Vec<f64> {
         self.recent.iter().copied().collect()
     }
 
     /// Remembers the norms of a step's updates. This must precede the step's checkpoint.
-    pub(super) fn accept(&mut self, cohort: &[Entry]) {
+    pub(crate) fn accept(&mut self, cohort: &[Entry]) {
         for entry in cohort {
             self.recent.push_back(self.norm(entry));
         }
         self.recent.drain(..self.recent.len().saturating_sub(RECENT_MAX));
     }
 
-    pub(super) fn arrived(&mut self, shard: ShardId, entry: Entry, squares: f64) {
+    pub(crate) fn arrived(&mut self, shard: ShardId, entry: Entry, squares: f64) {
         self.squares.entry(entry).or_default().insert(shard, squares);
     }
 
     /// Forgets the updates that no longer count.
-    pub(super) fn retain(&mut self, counts: impl Fn(&Entry) -> bool) {
+    pub(crate) fn retain(&mut self, counts: impl Fn(&Entry) -> bool) {
         self.squares.retain(|entry, _| counts(entry));
     }
 
@@ -77,9 +77,9 @@ impl Guard {
 
 impl Coordinator {
     /// Whether an update that every shard has may count. Otherwise this rejects it.
-    pub(super) fn admits(&mut self, entry: Entry, out: &mut Vec<Effect>) -> bool {
-        let why = match self.guard.norm(&entry).is_finite() {
-            _ if self.study.is_validator(entry.worker) => "its site has enrolled only to validate",
+    pub(crate) fn admits(&mut self, entry: Entry, out: &mut Vec<Effect>) -> bool {
+        let why = match self.federated.guard.norm(&entry).is_finite() {
+            _ if self.federated.is_validator(entry.worker) => "its site has enrolled only to validate",
             false => "it is not finite",
             true => return true,
         };
@@ -88,17 +88,18 @@ impl Coordinator {
     }
 
     /// Rejects the outsized updates of a cohort. Returns the cohort to close the step with, unless it stays open.
-    pub(super) fn without_outliers(
+    pub(crate) fn without_outliers(
         &mut self,
         mut cohort: Vec<Entry>,
         out: &mut Vec<Effect>,
     ) -> Option<Vec<Entry>> {
         let Some(factor) = self.plan.aggregation.norm_max else { return Some(cohort) };
-        let median = self.guard.median(&cohort, self.rounds.is_some());
-        let is_outsized = |entry: &mut Entry| median > 0.0 && self.guard.norm(entry) > factor * median;
+        let median = self.federated.guard.median(&cohort, self.rounds.is_some());
+        let is_outsized =
+            |entry: &mut Entry| median > 0.0 && self.federated.guard.norm(entry) > factor * median;
         let outliers: Vec<Entry> = cohort.extract_if(.., is_outsized).collect();
         for &entry in &outliers {
-            let ratio = self.guard.norm(&entry) / median;
+            let ratio = self.federated.guard.norm(&entry) / median;
             self.reject(entry, &format!("its norm is {ratio:.3e} times the median"), out);
         }
         match self.rounds {
@@ -109,18 +110,18 @@ impl Coordinator {
 
     fn reject(&mut self, entry: Entry, why: &str, out: &mut Vec<Effect>) {
         let (Entry { client, worker, .. }, step) = (entry, self.closing.open());
-        self.guard.squares.remove(&entry);
+        self.federated.guard.squares.remove(&entry);
         self.closing.reject(entry);
         if let Some(rounds) = &mut self.rounds {
             rounds.dropped(client, worker, step);
-            self.guard.has_rejected = true;
+            self.federated.guard.has_rejected = true;
         }
         out.push(Effect::Rejection { worker, client, step, why: why.to_owned() });
         self.to_all_shards(&Order::Reject { entry }, out);
     }
 
     /// A client has discarded its own update, because it contains NaN or infinity.
-    pub(super) fn non_finite(
+    pub(crate) fn non_finite(
         &mut self,
         now: Time,
         session: SessionId,
@@ -135,15 +136,15 @@ impl Coordinator {
         };
         if rounds.dropped(client, worker, step) {
             rounds.heard(now);
-            self.guard.has_rejected = true;
+            self.federated.guard.has_rejected = true;
             out.extend([rejection(step), Effect::Dropped { step, client }]);
             self.close_if_due(now, out);
         }
     }
 
     /// Notes that a step has closed with this cohort, and fails a run that has diverged.
-    pub(super) fn guard_closed(&mut self, cohort: &[Entry], out: &mut Vec<Effect>) {
-        let (guard, keeps_rest) = (&mut self.guard, self.rounds.is_none());
+    pub(crate) fn guard_closed(&mut self, cohort: &[Entry], out: &mut Vec<Effect>) {
+        let (guard, keeps_rest) = (&mut self.federated.guard, self.rounds.is_none());
         guard.retain(|entry| keeps_rest && cohort.binary_search(entry).is_err());
         let is_spoiled = std::mem::take(&mut guard.has_rejected) && cohort.is_empty();
         guard.spoiled_rounds = if is_spoiled { guard.spoiled_rounds + 1 } else { 0 };
@@ -156,13 +157,13 @@ impl Coordinator {
     }
 
     /// Follows the outcomes of updates in a mode without rounds.
-    pub(super) fn guard_records(&mut self, shard: ShardId, records: &[Record], out: &mut Vec<Effect>) {
+    pub(crate) fn guard_records(&mut self, shard: ShardId, records: &[Record], out: &mut Vec<Effect>) {
         if self.rounds.is_some() || self.plan.mode.local().is_none() {
             return;
         }
         for record in records {
             match record.outcome {
-                Outcome::Applied { .. } => drop(self.guard.streaks.remove(&(record.worker, shard))),
+                Outcome::Applied { .. } => drop(self.federated.guard.streaks.remove(&(record.worker, shard))),
                 Outcome::Rejected => self.extend_streak(record.worker, shard, out),
                 Outcome::Late { .. } | Outcome::Void => {}
             }
@@ -170,8 +171,9 @@ impl Coordinator {
     }
 
     fn extend_streak(&mut self, worker: WorkerId, shard: ShardId, out: &mut Vec<Effect>) {
-        *self.guard.streaks.entry((worker, shard)).or_default() += 1;
-        let is_spoiled = |id: &WorkerId| self.guard.streaks.get(&(*id, shard)) >= Some(&SPOILED_MAX);
+        *self.federated.guard.streaks.entry((worker, shard)).or_default() += 1;
+        let is_spoiled =
+            |id: &WorkerId| self.federated.guard.streaks.get(&(*id, shard)) >= Some(&SPOILED_MAX);
         let training = self.ready();
         if training.len() >= self.quorum().max(1) && training.iter().all(is_spoiled) {
             self.diverge(&format!("the last {SPOILED_MAX} updates of every worker were rejected"), out);
@@ -179,7 +181,7 @@ impl Coordinator {
     }
 
     fn diverge(&mut self, problem: &str, out: &mut Vec<Effect>) {
-        if self.study.is_concluded {
+        if self.federated.is_concluded {
             // It has its final model, which the rejected updates have not touched.
             return;
         }

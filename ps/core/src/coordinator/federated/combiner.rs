@@ -4,10 +4,10 @@ use windlass_common::ids::{ShardId, Step};
 use windlass_common::slice_map::SliceMap;
 use windlass_common::wire::{Order, Phase};
 
-use super::rounds::Rounds;
 use super::validation::Validations;
-use super::{Coordinator, Effect};
 use crate::Time;
+use crate::coordinator::rounds::Rounds;
+use crate::coordinator::{Coordinator, Effect};
 
 /// Whether a combiner can contribute to the rounds above it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -44,8 +44,8 @@ pub(super) struct Upstream {
 
 impl Coordinator {
     /// Whether this is a combiner that lacks the model for its next round.
-    pub(super) fn awaits_upstream(&self) -> bool {
-        self.plan.is_combiner() && self.upstream.installed != Some(self.closing.open())
+    pub(crate) fn awaits_upstream(&self) -> bool {
+        self.plan.is_combiner() && self.federated.upstream.installed != Some(self.closing.open())
     }
 
     pub(super) fn report_readiness(&mut self, out: &mut Vec<Effect>) {
@@ -58,18 +58,22 @@ impl Coordinator {
             (false, true) => Readiness::Waiting,
             (false, false) => Readiness::Ready,
         };
-        if std::mem::replace(&mut self.upstream.readiness, readiness) != readiness {
+        if std::mem::replace(&mut self.federated.upstream.readiness, readiness) != readiness {
             out.push(Effect::Readiness(readiness));
         }
     }
 
     /// Gives the shards a global model, and opens its round. A round that is still open is dropped.
-    pub(super) fn install(&mut self, now: Time, model: &GlobalModel, out: &mut Vec<Effect>) {
+    pub(crate) fn install(&mut self, now: Time, model: &GlobalModel, out: &mut Vec<Effect>) {
         // The final model must not share its number with one that the sites have validated.
         let unused = if self.awaits_upstream() { self.closing.open() } else { self.closing.open().next() };
         let step = model.round.unwrap_or(unused);
-        let is_installed = self.upstream.installed == Some(step);
-        if self.phase != Phase::Training || self.all_done || is_installed || step < self.closing.open() {
+        let is_installed = self.federated.upstream.installed == Some(step);
+        if self.phase != Phase::Training
+            || self.completion.all_done()
+            || is_installed
+            || step < self.closing.open()
+        {
             return;
         }
         let (Ok(layout), Ok(placement)) = (self.plan.layout(), self.plan.placement()) else { return };
@@ -82,11 +86,11 @@ impl Coordinator {
         }
         self.rounds.iter_mut().for_each(|rounds| Rounds::skip_to(rounds, step));
         self.closing.skip_to(step);
-        self.guard.retain(|_| false);
-        if self.upstream.installed.replace(step).is_none() {
+        self.federated.guard.retain(|_| false);
+        if self.federated.upstream.installed.replace(step).is_none() {
             self.to_all_shards(&Order::Start, out);
         }
-        for (worker, result) in std::mem::take(&mut self.upstream.early_validations) {
+        for (worker, result) in std::mem::take(&mut self.federated.upstream.early_validations) {
             if model.round == Some(Step(result.round)) {
                 self.record_validation(worker, result, out);
             }

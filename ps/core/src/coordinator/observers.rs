@@ -1,0 +1,68 @@
+//! Keeps the processes that watch a run informed.
+
+use windlass_common::wire::{Body, Reject, Resume};
+
+use super::{Coordinator, Effect, OBSERVERS_MAX};
+use crate::SessionId;
+
+/// The connected observers.
+#[derive(Debug, Default)]
+pub(super) struct Observers {
+    sessions: Vec<SessionId>,
+    /// Those that are welcomed once the shards have been placed.
+    waiting: Vec<SessionId>,
+}
+
+impl Observers {
+    pub(super) fn contains(&self, session: &SessionId) -> bool {
+        self.sessions.contains(session)
+    }
+
+    pub(super) fn sessions(&self) -> impl Iterator<Item = SessionId> {
+        self.sessions.iter().copied()
+    }
+
+    pub(super) fn remove(&mut self, session: SessionId) {
+        self.sessions.retain(|&other| other != session);
+        self.waiting.retain(|&other| other != session);
+    }
+}
+
+impl Coordinator {
+    /// Welcomes an observer, or, if not `at_once`, leaves that until the shards are placed.
+    pub(super) fn observer_joined(&mut self, session: SessionId, at_once: bool, out: &mut Vec<Effect>) {
+        if self.has_ended() {
+            out.push(Effect::Send { session, body: Body::Refused(Reject::Ended) });
+            return;
+        }
+        if self.observers.sessions.len() >= OBSERVERS_MAX {
+            let reason = Reject::TooManyObservers { most: OBSERVERS_MAX as u32 };
+            out.push(Effect::Send { session, body: Body::Refused(reason) });
+            return;
+        }
+        self.observers.sessions.push(session);
+        match at_once {
+            true => self.welcome_observer(session, out),
+            false => self.observers.waiting.push(session),
+        }
+    }
+
+    fn welcome_observer(&self, session: SessionId, out: &mut Vec<Effect>) {
+        out.push(Effect::Send { session, body: self.welcome(None, Resume::default(), Vec::new()) });
+        // The run may be over before the next status is sent.
+        out.push(Effect::Send { session, body: Body::Status(Box::new(self.status())) });
+    }
+
+    pub(super) fn welcome_waiting_observers(&mut self, out: &mut Vec<Effect>) {
+        for session in std::mem::take(&mut self.observers.waiting) {
+            self.welcome_observer(session, out);
+        }
+    }
+
+    pub(super) fn send_status(&self, out: &mut Vec<Effect>) {
+        if !self.observers.sessions.is_empty() {
+            let body = Body::Status(Box::new(self.status()));
+            out.extend(self.observers.sessions().map(|session| Effect::Send { session, body: body.clone() }));
+        }
+    }
+}
