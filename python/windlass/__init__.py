@@ -11,11 +11,11 @@ from typing import Any
 from numpy.typing import ArrayLike
 
 from ._clients import train_clients
-from ._launcher import is_alone, rank, seed, size, world_size
 from ._loops import epochs, steps
 from ._mean import mean
 from ._notebook import load_ipython_extension
 from ._run import Run
+from ._runtime._launcher import is_alone, rank, seed, size, world_size
 from ._session import log
 from ._shard import shard
 from ._windlass import Refused, RunEnded, WindlassError

@@ -8,8 +8,8 @@ import os
 import runpy
 import sys
 
-from . import _torchrun
-from ._launcher import Launcher, is_alone, launcher
+from ._runtime import _torchrun
+from ._runtime._launcher import Launcher, is_alone, launcher
 from ._session import session
 
 _USAGE = "usage: python -m windlass (SCRIPT | -m MODULE) [ARGUMENT]..."
@@ -45,7 +45,7 @@ def _run_script() -> None:
 def _install(link: Launcher | None) -> None:
     import torch
 
-    from .torch._unchanged import Automatic
+    from .torch._drivers._automatic import Automatic
 
     automatic = None if _torchrun.expects_process_group() else session.activate(Automatic)
 

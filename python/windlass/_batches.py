@@ -6,10 +6,10 @@ import itertools
 from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Any, NamedTuple
 
-from . import _random
 from ._errors import refused, warn
-from ._launcher import world_size
-from ._progress import Cursor, Place
+from ._runtime._launcher import world_size
+from ._state import _random
+from ._state._progress import Cursor, Place
 from ._strategies import Strategy
 
 _END = object()

@@ -10,9 +10,9 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from ._errors import refused, warn, with_hint
-from ._federation import discard_update
-from ._launcher import launcher
-from ._layout import Arrays, Flat, FlatLayout
+from ._runtime._federation import discard_update
+from ._runtime._launcher import launcher
+from ._state._layout import Arrays, Flat, FlatLayout
 from ._windlass import Client, Refused, RunEnded, WindlassError
 
 Fit = Callable[[Arrays, dict[str, Any]], tuple[Sequence[ArrayLike], int, dict[str, Any]]]

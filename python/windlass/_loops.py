@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from . import _objects, _tree
 from ._errors import refused
 from ._session import session
+from ._state import _objects, _tree
 
 
 class _Range:

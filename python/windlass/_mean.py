@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 
 from ._errors import refused
-from ._launcher import launcher_if_training
+from ._runtime._launcher import launcher_if_training
 from ._session import session
 
 

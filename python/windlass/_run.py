@@ -6,13 +6,14 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from . import _partition, _session
-from ._connection import ServerOptimizer
+from . import _session
 from ._errors import refused, with_hint
-from ._launcher import launcher
-from ._layout import Arrays, Flat, flatten
-from ._replica import Kind, Named, Replica
+from ._runtime import _partition
+from ._runtime._connection import ServerOptimizer
+from ._runtime._launcher import launcher
 from ._session import session
+from ._state._layout import Arrays, Flat, flatten
+from ._state._replica import Kind, Named, Replica
 from ._strategies import Gradients, Strategy, choose
 
 

@@ -8,17 +8,18 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
 
-from . import _exit, _model_file, _partition, _random, _tree
-from ._connection import Connection, ServerOptimizer, restarting
 from ._errors import refused, warn
-from ._launcher import Launcher, launcher
-from ._layout import Flat
-from ._replica import Replica
+from ._runtime import _exit, _partition
+from ._runtime._connection import Connection, ServerOptimizer, restarting
+from ._runtime._launcher import Launcher, launcher
+from ._state import _model_file, _random, _tree
+from ._state._layout import Flat
+from ._state._replica import Replica
+from ._state._tables import Tables, tables_file
+from ._state._variables import Variables
 from ._strategies import Average, Gradients, Site, Skipped, Strategy, Updates
 from ._strategies.base import STATE_DICT_FILE
 from ._strategies.checkpoint import FINAL_STATE_FILE
-from ._tables import Tables, tables_file
-from ._variables import Variables
 from ._windlass import Refused, WindlassError
 
 _STRATEGIES: dict[str, type[Strategy]] = {"average": Average, "updates": Updates, "gradients": Gradients}

@@ -7,9 +7,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from . import _partition
 from ._errors import refused, warn
-from ._launcher import rank, seed, worker_info, world_size
+from ._runtime import _partition
+from ._runtime._launcher import rank, seed, worker_info, world_size
 
 Rows = NDArray[np.int64]
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import ray
 
-from . import _watchdog
+from ._runtime import _watchdog
 from ._windlass import WindlassError
 
 __all__ = ["Result", "train"]

@@ -13,6 +13,7 @@ lint_python_and_shell() {
         if "$quick"; then
             step "lint: Ruff" "$target/python/bin/ruff" check
             step "lint: Ruff format" "$target/python/bin/ruff" format --check
+            step "lint: import-linter" env PYTHONPATH=python "$target/python/bin/lint-imports" --no-cache
         fi
         if "$ci"; then step "lint: mypy" "$target/python/bin/mypy" --cache-dir "$target/mypy"; fi
     fi

@@ -210,7 +210,7 @@ def test_every_node_checks_that_its_script_fits(workspace):
     # Only on rank 1, the adapter reports that training will take a petabyte.
     script = """
     import numpy as np, windlass
-    from windlass._replica import HostBytes, Replica
+    from windlass._state._replica import HostBytes, Replica
     Replica.host_bytes = lambda *_, **__: HostBytes(added=10**15 * windlass.rank())
     run = windlass.join({"w": np.zeros(2)})
     for _ in range(100):

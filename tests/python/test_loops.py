@@ -104,7 +104,8 @@ print("partitioned", sum(map(len, loader)))
 def test_a_loaders_generator_is_restored_although_other_loaders_have_come_and_gone():
     import torch
 
-    from windlass.torch import _registry, _replica
+    from windlass.torch import _registry
+    from windlass.torch._model import _replica
 
     def loader(seed):
         found = torch.utils.data.DataLoader(

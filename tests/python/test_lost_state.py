@@ -83,7 +83,7 @@ def test_a_run_that_could_not_save_its_initial_parameters_starts_again(workspace
 @requires("torch")
 def test_the_state_dict_waits_for_space_on_a_full_disk(workspace):
     full_twice = """
-import errno, windlass._model_file as files
+import errno, windlass._state._model_file as files
 def write(*arguments, real=files.write_atomically, failures=[1, 1]):
     if failures and failures.pop():
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

@@ -69,7 +69,7 @@ def test_matches_pytorch(workspace, name, weight_decay):
 @pytest.mark.parametrize("name", PYTORCH)
 def test_the_pytorch_adapter_selects_the_equivalent_optimizer(name):
     spec, optimizer, w = pytorch_pair(name, weight_decay=0.1)
-    from windlass.torch._optim import server_equivalent
+    from windlass.torch._exchange._optim import server_equivalent
 
     found, _ = server_equivalent([optimizer], {"w": w})
     assert set(re.split("[:,]", found.spec)) == set(re.split("[:,]", spec))

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import windlass
-from windlass import _model_file, _objects, _tree
+from windlass._state import _model_file, _objects, _tree
 
 torch = pytest.importorskip("torch")
 
@@ -93,7 +93,7 @@ def test_model_files_agree_with_the_safetensors_package(tmp_path):
     _model_file.write(tmp_path / "ours", {name: tensor.numpy() for name, tensor in tensors.items()})
     torch.testing.assert_close(files.load_file(tmp_path / "ours"), tensors, atol=0, rtol=0)
 
-    from windlass.torch._replica import TorchReplica
+    from windlass.torch._model._replica import TorchReplica
 
     saved, model = torch.nn.Linear(3, 2).bfloat16(), torch.nn.Linear(3, 2)
     files.save_file(saved.state_dict(), tmp_path / "theirs")

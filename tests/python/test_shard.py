@@ -5,7 +5,7 @@ import pytest
 from workspace import requires
 
 import windlass
-from windlass import _launcher, _partition
+from windlass._runtime import _launcher, _partition
 
 LENGTH = 23
 X, Y = np.arange(2 * LENGTH).reshape(LENGTH, 2), np.arange(LENGTH) % 4

@@ -267,7 +267,7 @@ def test_killing_a_worker_does_not_change_the_result_of_the_servers_optimizer(wo
 
 def test_released_cursor_and_optimizer_files_still_load(tmp_path):
     from windlass._strategies.local_state import LocalState
-    from windlass.torch._replica import TorchReplica
+    from windlass.torch._model._replica import TorchReplica
 
     np.array([[4, 1], [8, 2], [12, 3]], "<u8").tofile(tmp_path / "worker-1-of-2.bookmark")
     np.savez(tmp_path / "worker-1.npz", **{"0 momentum_buffer": np.float32([1, 2])})

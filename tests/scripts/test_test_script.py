@@ -24,7 +24,7 @@ esac
 """
 TOOLS = ["cargo", "cargo-nextest", "cc", "git", "ip", "unshare", "timeout", "apt-get", "python3"]
 TOOLS += ["shellcheck", "chromium", "slurmctld", "munged"]
-INSTALLED = [f"python/bin/{name}" for name in ("python", "pip", "ruff", "mypy")]
+INSTALLED = [f"python/bin/{name}" for name in ("python", "pip", "ruff", "lint-imports", "mypy")]
 INSTALLED += ["clusters/bin/python", "clusters/bin/pip", "debug/hunt"]
 
 

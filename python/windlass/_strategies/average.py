@@ -9,13 +9,14 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from .. import _exit, _random, _tree
-from .._connection import Connection
 from .._errors import refused, warn
-from .._layout import Flat
-from .._progress import Loop, Place
-from .._replica import Replica
-from .._table import Step
+from .._runtime import _exit
+from .._runtime._connection import Connection
+from .._state import _random, _tree
+from .._state._layout import Flat
+from .._state._progress import Loop, Place
+from .._state._replica import Replica
+from .._state._table import Step
 from . import checkpoint, drift
 from .base import Strategy, is_finite
 from .peers import CHECKPOINT, EVALUATE, STOP, Peers

@@ -7,13 +7,13 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from .. import _model_file, _random, _tree
-from .._connection import Connection
 from .._errors import refused
-from .._layout import Flat, FlatLayout
-from .._progress import Loop, Place, Progress
-from .._replica import Kind, Named, Replica
-from .._table import Step
+from .._runtime._connection import Connection
+from .._state import _model_file, _random, _tree
+from .._state._layout import Flat, FlatLayout
+from .._state._progress import Loop, Place, Progress
+from .._state._replica import Kind, Named, Replica
+from .._state._table import Step
 
 # The complete final model, which the launcher puts in place of the servers' variables.
 STATE_DICT_FILE = "state_dict.safetensors"

@@ -8,8 +8,8 @@ from collections import Counter
 import numpy as np
 from numpy.typing import NDArray
 
-from .._connection import Connection
 from .._errors import warn
+from .._runtime._connection import Connection
 from .base import weighted, weighted_mean
 
 # A value is stamped with the training, the run's step, and the number of earlier values since that step.

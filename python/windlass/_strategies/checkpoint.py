@@ -5,11 +5,12 @@ import zlib
 from pathlib import Path
 from typing import Any
 
-from .. import _heap, _model_file, _random, _tree
-from .._connection import Connection
 from .._errors import note, warn
-from .._files import write_atomically
-from .._progress import Place, Position, Target
+from .._runtime import _heap
+from .._runtime._connection import Connection
+from .._state import _model_file, _random, _tree
+from .._state._files import write_atomically
+from .._state._progress import Place, Position, Target
 from . import drift
 from .base import Strategy
 from .peers import Peers

@@ -1,7 +1,7 @@
 """Chooses the strategy for a script's model and the launcher's flags."""
 
 from .._errors import refused
-from .._launcher import Launcher
+from .._runtime._launcher import Launcher
 
 USE_UPDATES = 'pass share="updates" to join(), which runs the optimizer on each worker'
 

@@ -6,7 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .._errors import refused
-from .._replica import Kind, Replica
+from .._state._replica import Kind, Replica
 
 Fingerprint = dict[str, NDArray[np.float64]]
 

@@ -4,10 +4,10 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from .._connection import Connection
 from .._errors import refused
-from .._layout import Flat, flatten
-from .._replica import Replica
+from .._runtime._connection import Connection
+from .._state._layout import Flat, flatten
+from .._state._replica import Replica
 from .choice import USE_UPDATES
 from .pushing import Pushing
 

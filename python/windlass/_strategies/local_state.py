@@ -8,10 +8,10 @@ import time
 from pathlib import Path
 from typing import Any
 
-from .. import _tree
-from .._files import write_atomically
-from .._launcher import Launcher
-from .._progress import Position
+from .._runtime._launcher import Launcher
+from .._state import _tree
+from .._state._files import write_atomically
+from .._state._progress import Position
 
 # One record for each step of the run, because the run can roll back to any of them. It is the position after
 # the push for that step, or zeros if there was none.

@@ -6,10 +6,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from .. import _tree
-from .._connection import Connection
 from .._errors import refused
-from .._replica import Replica
+from .._runtime._connection import Connection
+from .._state import _tree
+from .._state._replica import Replica
 from .base import weighted, weighted_mean
 
 # The requests that come with the result of a collective.

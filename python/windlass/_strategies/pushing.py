@@ -8,13 +8,14 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from .. import _exit, _model_file, _random, _tree
-from .._connection import Connection
 from .._errors import note, refused, warn
-from .._federation import discard_update
-from .._layout import Flat
-from .._progress import Place, Position, Target
-from .._replica import Kind, Named, Replica
+from .._runtime import _exit
+from .._runtime._connection import Connection
+from .._runtime._federation import discard_update
+from .._state import _model_file, _random, _tree
+from .._state._layout import Flat
+from .._state._progress import Place, Position, Target
+from .._state._replica import Kind, Named, Replica
 from .base import Strategy, is_finite
 from .board import Board
 from .local_state import LocalState

@@ -4,9 +4,9 @@ from collections.abc import Callable
 
 import numpy as np
 
-from .._connection import Connection
-from .._layout import Flat
-from .._replica import Replica
+from .._runtime._connection import Connection
+from .._state._layout import Flat
+from .._state._replica import Replica
 from .updates import Updates
 
 

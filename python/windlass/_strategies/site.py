@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from .. import _model_file
 from .._errors import refused, warn
-from .._federation import exit_after_study
-from .._progress import Loop, Place, Position
+from .._runtime._federation import exit_after_study
+from .._state import _model_file
+from .._state._progress import Loop, Place, Position
 from .._windlass import StudyComplete, WindlassError
 from .updates import Updates
 

@@ -3,9 +3,9 @@
 import numpy as np
 from numpy.typing import NDArray
 
-from .. import _random, _tree
 from .._errors import warn
-from .._progress import Position, Target
+from .._state import _random, _tree
+from .._state._progress import Position, Target
 from .base import Strategy
 from .peers import Peers
 

@@ -2,9 +2,9 @@
 
 import numpy as np
 
-from .. import _tree
-from .._layout import FlatLayout
-from .._replica import Kind, Replica
+from .._state import _tree
+from .._state._layout import FlatLayout
+from .._state._replica import Kind, Replica
 from .._windlass import Client
 from .peers import Peers
 

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import numpy as np
 
-from .. import _model_file
-from .._table import Rows
-from .._tables import tables_file
+from .._state import _model_file
+from .._state._table import Rows
+from .._state._tables import tables_file
 from .._windlass import sum_duplicates
 from .base import Strategy
 from .peers import Peers

@@ -7,12 +7,12 @@ from collections.abc import Collection
 
 import numpy as np
 
-from .. import _tree
-from .._connection import Connection
 from .._errors import refused, warn
-from .._federation import report_validation
-from .._layout import Flat
-from .._replica import Replica
+from .._runtime._connection import Connection
+from .._runtime._federation import report_validation
+from .._state import _tree
+from .._state._layout import Flat
+from .._state._replica import Replica
 from .._windlass import WindlassError
 from .base import is_finite
 from .pushing import Pushing

@@ -10,8 +10,8 @@ from flwr.serverapp.strategy import FedAvg, Result
 
 from .._clients import aborting_on_error
 from .._errors import refused, warn
-from .._launcher import Launcher
-from .._layout import Flat
+from .._runtime._launcher import Launcher
+from .._state._layout import Flat
 from .._windlass import Client
 from . import _records, _strategy
 from ._app import App

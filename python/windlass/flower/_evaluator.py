@@ -6,8 +6,8 @@ from typing import Any, NoReturn
 
 import numpy as np
 
-from .._launcher import Launcher
-from .._layout import Flat
+from .._runtime._launcher import Launcher
+from .._state._layout import Flat
 from ._journal import Journal, wait_for
 
 # The launcher asks about a model at most one round before the ServerApp has recorded it.

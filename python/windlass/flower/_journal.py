@@ -23,10 +23,10 @@ from typing import Any, Literal, TypeVar
 
 import numpy as np
 
-from .. import _tree
 from .._errors import refused
-from .._files import write_atomically
-from .._layout import Flat
+from .._state import _tree
+from .._state._files import write_atomically
+from .._state._layout import Flat
 
 Phase = Literal["train", "evaluate"]
 T = TypeVar("T")

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from .._errors import refused
-from .._launcher import launcher
+from .._runtime._launcher import launcher
 from .._windlass import WindlassError
 from ._evaluator import report_evaluations
 

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from .._clients import Diverged
 from .._errors import refused
-from .._layout import Flat, FlatLayout
+from .._state._layout import Flat, FlatLayout
 from ._app import client_of
 
 # The largest weight of a push, which is also the limit up to which float32 holds every integer.

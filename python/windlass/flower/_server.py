@@ -12,8 +12,8 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp.strategy import FedAvg, Result
 
 from .._errors import note, refused, warn
-from .._launcher import Launcher
-from .._layout import Flat
+from .._runtime._launcher import Launcher
+from .._state._layout import Flat
 from .._windlass import WindlassError
 from . import _records, _strategy
 from ._app import App

@@ -8,11 +8,11 @@ from typing import Any, TypeVar
 import numpy as np
 from flwr.app import ArrayRecord, Message
 
-from .. import _tree
 from .._clients import aborting_on_error
 from .._errors import refused, warn
-from .._launcher import Launcher
-from .._layout import Flat
+from .._runtime._launcher import Launcher
+from .._state import _tree
+from .._state._layout import Flat
 from .._windlass import RunEnded
 from . import _records
 from ._app import App

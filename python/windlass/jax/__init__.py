@@ -9,7 +9,7 @@ import numpy as np
 from jax.experimental import io_callback
 
 from .._errors import refused
-from .._launcher import launcher, launcher_if_training
+from .._runtime._launcher import launcher, launcher_if_training
 from ._training import Training, choose_strategy
 
 __all__ = ["average", "join"]

@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .._errors import refused
-from .._layout import Arrays, FlatLayout, flatten
+from .._state._layout import Arrays, FlatLayout, flatten
 from .._strategies import Average
 
 

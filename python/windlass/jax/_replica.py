@@ -9,10 +9,10 @@ import jax.numpy as jnp
 import numpy as np
 from numpy.typing import NDArray
 
-from .. import _tree
 from .._errors import refused, warn
-from .._progress import Progress
-from .._replica import Kind, Named, Replica
+from .._state import _tree
+from .._state._progress import Progress
+from .._state._replica import Kind, Named, Replica
 
 # The last part of the name of a running mean or variance, such as `['mean']`, `.var` or `['var'].value`.
 _MOMENT = re.compile(r"(?:\['|\.)(mean|var)(?:'\])?(?:\.value)?$")

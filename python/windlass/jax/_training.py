@@ -7,12 +7,13 @@ from typing import Any
 import jax
 import numpy as np
 
-from .. import _partition, _session
+from .. import _session
 from .._batches import own_batches
 from .._errors import note, refused
-from .._launcher import Launcher
-from .._replica import Kind, Named
+from .._runtime import _partition
+from .._runtime._launcher import Launcher
 from .._session import session
+from .._state._replica import Kind, Named
 from .._strategies import Average, Updates, choose
 from ._exchange import Exchange
 from ._replica import TreeReplica, digest

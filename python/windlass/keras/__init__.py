@@ -5,7 +5,7 @@ from typing import Any
 
 import keras
 
-from .._launcher import is_alone
+from .._runtime._launcher import is_alone
 from . import _fit
 
 __all__ = ["Share"]

@@ -7,8 +7,8 @@ from typing import Any
 import keras
 import numpy as np
 
-from .. import _objects
-from .._launcher import world_size
+from .._runtime._launcher import world_size
+from .._state import _objects
 
 _callbacks = keras.callbacks
 # These only report, and keep nothing that training depends on.

@@ -6,11 +6,12 @@ from typing import Any
 
 import keras
 
-from .. import _partition, _random
 from .._batches import Batch, Epoch
 from .._errors import refused
-from .._launcher import world_size
-from .._progress import Cursor
+from .._runtime import _partition
+from .._runtime._launcher import world_size
+from .._state import _random
+from .._state._progress import Cursor
 from .._strategies import Strategy
 
 # What a worker reports in place of its batch size if a callback has asked to stop training.

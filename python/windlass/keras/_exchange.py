@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .._errors import refused
-from .._layout import Arrays, FlatLayout, flatten
+from .._state._layout import Arrays, FlatLayout, flatten
 from .._strategies import Average
 
 # The values and the row numbers of a sparse gradient.

@@ -6,13 +6,14 @@ from typing import Any
 
 import keras
 
-from .. import _session, _tree
+from .. import _session
 from .._batches import Batch, deliver
 from .._errors import warn
-from .._launcher import launcher, world_size
-from .._progress import Cursor
-from .._replica import Kind
+from .._runtime._launcher import launcher, world_size
 from .._session import session
+from .._state import _tree
+from .._state._progress import Cursor
+from .._state._replica import Kind
 from .._strategies import Average, choose
 from . import _backends, _callbacks, _data, _internals, _metrics, _preprocessing, _validation
 from ._internals import replaced

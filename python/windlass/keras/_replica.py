@@ -10,9 +10,9 @@ from keras.src.backend.common import global_state
 from keras.src.random import seed_generator
 from numpy.typing import NDArray
 
-from .. import _random
 from .._errors import refused
-from .._replica import Kind, Named, Replica
+from .._state import _random
+from .._state._replica import Kind, Named, Replica
 from ._internals import attach_state
 
 # The distance between the workers' seeds. On PyTorch, seed s + 1 repeats the draws of seed s one call later.

@@ -6,12 +6,13 @@ from typing import Any, Literal
 
 import torch
 
-from .. import _random
-from .._launcher import is_alone, rank
+from .._runtime._launcher import is_alone, rank
 from .._session import session
-from . import _group, _observer
+from .._state import _random
+from . import _observer
+from ._drivers._joined import Joined, Request
 from ._embedding import Embedding, EmbeddingBag
-from ._join import Joined, Request
+from ._exchange import _group
 from ._load import load
 
 __all__ = ["Embedding", "EmbeddingBag", "finish", "join", "load", "no_sync"]

@@ -1,11 +1,16 @@
 """The counterparts of `torch.nn.Embedding` and `EmbeddingBag` whose rows are stored on the servers."""
 
+import sys
 from typing import Any, Literal
 
 import torch
 
-from . import _row_steps
-from ._table_module import TableModule
+from .._state import _table
+from ._tables import _row_gradients, _row_steps
+from ._tables._table_module import TableModule
+
+# A model that was pickled with `torch.save(model)` may refer to these modules by their released names.
+sys.modules.update({"windlass._table": _table, "windlass.torch._row_gradients": _row_gradients})
 
 
 class Embedding(TableModule):

@@ -7,12 +7,12 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from .. import _model_file
 from .._errors import refused
-from .._table import TENSORS
-from .._tables import tables_file, tensor_name
-from ._replica import uncompiled
-from ._table_module import TableModule
+from .._state import _model_file
+from .._state._table import TENSORS
+from .._state._tables import tables_file, tensor_name
+from ._model._replica import uncompiled
+from ._tables._table_module import TableModule
 
 
 def load(model: nn.Module | Sequence[nn.Module], path: str | os.PathLike[str]) -> None:

@@ -8,10 +8,11 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from .._session import Driver, session
-from . import _patches, _registry, _schedules
-from ._group import Follower
+from . import _patches, _registry
+from ._exchange import _schedules
+from ._exchange._group import Follower
+from ._exchange._training import Training
 from ._steps import Closure, observe_optimizers
-from ._training import Training
 
 
 class TorchDriver(Driver):

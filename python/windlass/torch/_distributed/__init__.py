@@ -11,12 +11,12 @@ import torch.distributed as dist
 from torch.distributed import Store
 
 from ..._errors import refused
-from ..._launcher import is_alone, world_size
+from ..._runtime._launcher import is_alone, world_size
 from ..._session import session
 from .. import _patches
 from .._patches import Function
 from ._backend import NAME, ProcessGroup
-from ._job import Rank, become_rank
+from ._rank import Rank, become_rank
 
 # Older versions free a Python `Work` while C++ still waits for it, so that DDP hangs.
 _OLDEST_TORCH = "2.7"

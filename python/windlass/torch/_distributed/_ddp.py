@@ -11,11 +11,11 @@ from torch.distributed import GradBucket
 from torch.nn.parallel import DistributedDataParallel
 
 from ..._errors import refused
-from ..._replica import Kind, Named
-from ..._variables import FROZEN_MAX
+from ..._state._replica import Kind, Named
+from ..._state._variables import FROZEN_MAX
 from .. import _patches
+from .._model._replica import TorchReplica, to_numpy
 from .._patches import Function
-from .._replica import TorchReplica, to_numpy
 
 # A communication hook of DDP. Its first argument is the model whose gradients are in the bucket.
 Hook = Callable[["Wrapped", GradBucket], torch.futures.Future[torch.Tensor]]

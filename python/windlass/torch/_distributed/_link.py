@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import torch.distributed as dist
 
 from ..._errors import with_hint
-from ..._launcher import Launcher
+from ..._runtime._launcher import Launcher
 from ..._windlass import Client, Group, Refused, RolledBack, RunEnded
 from ._work import Lane, Waits
 

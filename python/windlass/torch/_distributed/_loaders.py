@@ -8,7 +8,7 @@ import torch
 
 from .. import _patches
 from .._compat import LoaderIterator, position_of
-from .._order import length_of
+from .._data._order import length_of
 from .._steps import StepTracker, examples_in
 
 # The attribute of a loader's iterator that holds its `_Epoch`.

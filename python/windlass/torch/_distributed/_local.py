@@ -7,12 +7,12 @@ from torch import nn
 from torch.distributed import GradBucket
 from torch.optim import Optimizer
 
-from ... import _tree
-from ..._connection import Connection
 from ..._errors import note, refused, warn
-from ..._replica import Named
+from ..._runtime._connection import Connection
+from ..._state import _tree
+from ..._state._replica import Named
+from ..._state._variables import Variables
 from ..._strategies import RankUpdates
-from ..._variables import Variables
 from .. import _registry
 from .._compat import is_in_join, uses_python_reducer
 from . import _ddp

@@ -7,9 +7,9 @@ import torch
 from torch.distributed import GradBucket
 from torch.optim import Optimizer
 
-from ..._connection import restarting
 from ..._errors import refused
-from ..._replica import Named
+from ..._runtime._connection import restarting
+from ..._state._replica import Named
 from ..._windlass import Residuals
 from .. import _registry
 from . import _ddp

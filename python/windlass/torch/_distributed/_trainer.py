@@ -7,7 +7,7 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
-from ..._replica import Named
+from ..._state._replica import Named
 from .. import _patches, _registry
 from .._patches import Function
 from .._steps import StepTracker

@@ -1,0 +1,1 @@
+"""A script's process, and its connections to the launcher and the servers."""

@@ -1,0 +1,46 @@
+"""What a site of a federation does besides training."""
+
+import sys
+from collections.abc import Callable, Mapping
+from typing import Any, NoReturn
+
+from .._errors import note, refused, warn
+from .._state import _random
+from .._windlass import Client
+
+
+def discard_update(run: Client, client: int, is_site: bool = False) -> None:
+    """Drops a client whose update is not finite from the current round, which continues without it."""
+    owner = "this site" if is_site else f"client {client}"
+    warn(
+        f"an update of {owner} contains NaN or infinity, so its round continues without it",
+        hint="lower the learning rate, or check the data for NaN",
+    )
+    run.drop_non_finite(client)
+
+
+def report_validation(run: Client, validate: Callable[[], Any], is_final: bool) -> None:
+    """Calls a script's `validate=` and sends its result, without changing training's random numbers."""
+    with _random.preserved():
+        result = validate()
+    try:
+        metrics, count = result
+        named = metrics if isinstance(metrics, Mapping) else {"accuracy": metrics}
+        numbers, examples = {str(name): float(value) for name, value in named.items()}, int(count)
+        is_valid = isinstance(result, tuple | list) and examples == count >= 0
+    except (TypeError, ValueError):
+        is_valid = False
+    if not is_valid:
+        raise refused(
+            "validate= must return the metrics and the number of examples",
+            hint='for example, return {"accuracy": correct / total, "loss": loss}, total',
+        )
+    if not 0 <= numbers.get("accuracy", 0) <= 1:
+        warn("validate= returned an accuracy outside [0, 1], which is ignored", hint="return a fraction")
+    run.report_validation(examples, numbers, is_final)
+
+
+def exit_after_study() -> NoReturn:
+    """Ends a script that has come too late to get a model from the server."""
+    note("the study ended while the script was starting, so it exits without training")
+    sys.exit(0)

@@ -1,0 +1,274 @@
+"""The connection to the launcher (`windlass train` or `windlass join`) that started this script."""
+
+import contextlib
+import json
+import math
+import os
+import signal
+import socket
+import sys
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple, NoReturn
+
+import numpy as np
+from numpy.typing import NDArray
+
+from .. import _errors
+from .._errors import refused, with_hint
+from .._windlass import Client, Refused, StudyComplete, WindlassError
+from . import _exit, _watchdog
+from ._federation import exit_after_study
+from ._hello import Hello
+from ._sources import record_user_modules
+
+# The environment variable that holds the path of the launcher's socket.
+_SOCKET_VARIABLE = "WINDLASS"
+# How long a script may handle SIGTERM after its launcher has died, before it is killed.
+_GRACE_SECONDS = 3
+
+
+class Launcher(Hello):
+    """A Unix socket that carries lines of JSON, some of them followed by the parameters as float32."""
+
+    def __init__(self, path: str) -> None:
+        self._socket = socket.socket(socket.AF_UNIX)
+        try:
+            self._socket.connect(path)
+        except OSError as error:
+            message = with_hint(
+                f"cannot connect to the launcher at {path}: {error.strerror}",
+                hint=f"restart the launcher, or unset {_SOCKET_VARIABLE} to run as a single process",
+            )
+            raise WindlassError(message) from error
+        # A private directory, which the launcher removes when it exits.
+        self.scratch = Path(path).parent
+        self._stream = self._socket.makefile("rb")
+        self._writing = threading.RLock()
+        self._process = os.getpid()
+        hello = self._read()
+        hello["directory"] = Path(hello["directory"])
+        super().__init__(**hello)
+        self._start_watchdog()
+        # Whether this process only runs for `windlass describe`.
+        self.is_described = self.is_site and self.sends_parameters
+        self.has_joined = False
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether the launcher has closed the connection, normally because it has exited."""
+        return _watchdog.is_closed(self._socket)
+
+    def _start_watchdog(self) -> None:
+        # The launcher starts each script in a new process group, which also contains a wrapping shell and
+        # DataLoader workers. The write end of the pipe stays open until this process exits.
+        lifeline, _ = os.pipe()
+        _watchdog.start(self._socket, -os.getpgrp(), _GRACE_SECONDS, lifeline)
+        os.close(lifeline)
+
+    def _read(self) -> dict[str, Any]:
+        line = self._stream.readline()
+        if not line:
+            raise WindlassError("the launcher that started this script has exited")
+        message: dict[str, Any] = json.loads(line)
+        return message
+
+    def _write(self, message: Any, *payload: Any) -> None:
+        with self._writing:
+            for part in json.dumps(message).encode() + b"\n", *payload:
+                self._socket.sendall(part)
+
+    def warn(self, text: str) -> None:
+        """Has the launcher show a warning."""
+        if os.getpid() == self._process:
+            with contextlib.suppress(OSError):
+                return self._write({"warning": text})
+        print(f"warning: {text}", file=sys.stderr)
+
+    def restart(self, start_over: bool = False) -> NoReturn:
+        """Has the launcher start this script again. With `start_over`, it will then skip no work."""
+        # The lock is never released, so that another thread cannot interfere.
+        self._writing.acquire()
+        with contextlib.suppress(OSError, ValueError, WindlassError):
+            self._write({"restart": {"start_over": start_over}})
+            self._read()
+            sys.stdout.flush()
+            sys.stderr.flush()
+        os.killpg(os.getpgrp(), signal.SIGKILL)
+        raise AssertionError("SIGKILL cannot be survived")
+
+    def serve_evaluations(
+        self,
+        variables: Sequence[tuple[str, tuple[int, ...]]],
+        values: NDArray[np.float32],
+        evaluate: Callable[[NDArray[np.float32]], Any],
+    ) -> NoReturn:
+        """Evaluates each set of parameters that the launcher sends, then exits the process."""
+        self._write({"variables": variables})
+        while self._stream.readline():
+            received = np.frombuffer(self._stream.read(values.nbytes), "<f4")
+            message = _metrics_message(evaluate(received))
+            record_user_modules()
+            self._write(message)
+        sys.exit()
+
+    def join(
+        self,
+        variables: Sequence[tuple[str, tuple[int, ...]]],
+        values: NDArray[np.float32] | list[NDArray[np.float32]],
+        untrained: str = "",
+        state: bytes = b"",
+        **options: Any,
+    ) -> Client:
+        """Describes the model to the launcher, waits for the servers to start, and connects to them."""
+        if self.has_joined:
+            raise refused(
+                "a script that calls train_clients() can join a run only once",
+                hint="start a new run with `windlass train --init-from RUN`",
+            )
+        if self.is_site and options.get("share") != "updates":
+            raise refused(
+                "a site cannot use train_clients(), a Flower app or a process group",
+                hint="train one model in the script's own loop, with a join() or windlass.keras.Share",
+            )
+        self.has_joined = True
+        record_user_modules()
+        model = {"variables": variables, "untrained": untrained, "state_bytes": len(state)}
+        pieces = values if isinstance(values, list) else [values]
+        self._write(model | options, *([*pieces, state] if self.sends_parameters else []))
+        reply = self._read()
+        if "refused" in reply:
+            raise Refused(reply["refused"])
+        is_rank = "process_group_timeout_s" in options
+        try:
+            client = Client(variables=variables, untrained=untrained, is_rank=is_rank, **reply["admitted"])
+        except StudyComplete:
+            if not self.is_site:
+                raise
+            exit_after_study()
+        _exit.install_hooks()
+        return client
+
+
+def _metrics_message(result: Any) -> dict[str, Any]:
+    """Converts the result of `evaluate`, an accuracy or a dict of metrics, to the launcher's format."""
+    named = dict(result) if isinstance(result, Mapping) else {"accuracy": result}
+    numbers = {str(name): float(value) for name, value in named.items()}
+    finite = {name: value for name, value in numbers.items() if math.isfinite(value)}
+    standard: dict[str, Any] = {name: finite.pop(name) for name in ("accuracy", "loss") if name in finite}
+    return {**standard, "metrics": finite}
+
+
+class WorkerInfo(NamedTuple):
+    """A worker's position in its run."""
+
+    rank: int
+    size: int
+    seed: int
+    partition: str
+    clients: int
+
+
+_connection: Launcher | None = None
+_leader_info: WorkerInfo | None = None
+
+
+def launcher() -> Launcher | None:
+    """Returns the connection, opening it on first use, or None if the script runs without the launcher."""
+    global _connection
+    path = os.environ.get(_SOCKET_VARIABLE)
+    if path is None:
+        return None
+    if _connection is None:
+        _connection = Launcher(path)
+        if not _connection.is_evaluator:
+            _errors.forward_warning = _connection.warn
+    return _connection
+
+
+def launcher_if_training() -> Launcher | None:
+    """Like `launcher`, but also None in the evaluator process and in a worker's other processes."""
+    connection = None if _leader_info is not None else launcher()
+    return None if connection is None or connection.is_evaluator else connection
+
+
+def follow(leader: WorkerInfo) -> None:
+    """Adopts the position of this worker's leader process, the only one that connects to the launcher."""
+    global _leader_info
+    _leader_info = leader
+
+
+def worker_info() -> WorkerInfo:
+    """Returns this worker's position in the run."""
+    if _leader_info is not None:
+        return _leader_info
+    connection = launcher()
+    if connection is None:
+        return WorkerInfo(rank=0, size=1, seed=1, partition="iid", clients=1)
+    return WorkerInfo(
+        connection.rank, connection.size, connection.seed, connection.partition, connection.clients
+    )
+
+
+def rank() -> int:
+    """Returns the index of this worker.
+
+    Returns:
+        A number from 0 to `world_size() - 1`. It is 0 without the launcher, and in the evaluator process.
+
+    Raises:
+        WindlassError: If the launcher that started the script has exited.
+
+    Example:
+        if windlass.rank() == 0:
+            print("training is complete")
+    """
+    return worker_info().rank
+
+
+def world_size() -> int:
+    """Returns the number of workers that the run started with.
+
+    Returns:
+        The value of `--workers`, or 1 without the launcher.
+
+    Raises:
+        WindlassError: If the launcher that started the script has exited.
+
+    Example:
+        files = all_files[windlass.rank() :: windlass.world_size()]
+    """
+    return worker_info().size
+
+
+def size() -> int:
+    """An alias of `world_size`."""
+    return world_size()
+
+
+def is_alone() -> bool:
+    """Reports whether the script is running as a single process, without the launcher.
+
+    Returns:
+        False under `windlass train`, `join`, `compare` or `flower`, even with one worker. Otherwise True.
+
+    Example:
+        epochs = 1 if windlass.is_alone() else 10
+    """
+    return _SOCKET_VARIABLE not in os.environ
+
+
+def seed() -> int:
+    """Returns the run's seed, which is the same on every worker.
+
+    Returns:
+        The value of `--seed`, or 1 without the launcher.
+
+    Raises:
+        WindlassError: If the launcher that started the script has exited.
+
+    Example:
+        rng = np.random.default_rng([windlass.seed(), windlass.rank()])
+    """
+    return worker_info().seed

@@ -1,0 +1,46 @@
+"""Finds the user's own source files, so that `windlass compare` can tell when one has been edited."""
+
+import atexit
+import inspect
+import os
+import sys
+import sysconfig
+
+# The environment variable that names the file which collects the paths. Only `windlass compare` sets it.
+_FILE_VARIABLE = "WINDLASS_MODULES_FILE"
+
+_modules_seen = 0
+
+
+@atexit.register
+def record_user_modules() -> None:
+    """Appends the user's modules to the launcher's list, if any module was imported since the last call."""
+    global _modules_seen
+    path = os.environ.get(_FILE_VARIABLE)
+    # The file is gone if the launcher has exited.
+    if path is None or len(sys.modules) == _modules_seen or not os.path.exists(path):
+        return
+    _modules_seen = len(sys.modules)
+    # A single unbuffered write keeps the lines of different processes apart.
+    with open(path, "ab", buffering=0) as file:
+        file.write("".join(f"{source}\n" for source in _user_sources()).encode())
+
+
+def _user_sources() -> list[str]:
+    """Returns the paths of the loaded modules, except the standard library and installed packages."""
+    libraries = (sysconfig.get_path("stdlib") + os.sep, os.path.dirname(os.path.dirname(__file__)) + os.sep)
+    paths = set()
+    for module in list(sys.modules.values()):
+        # This bypasses __getattr__ and __getattribute__, which lazy modules use to import their contents.
+        file = inspect.getattr_static(module, "__file__", None)
+        if isinstance(file, str):
+            paths.add(os.path.abspath(file))
+    return sorted(
+        path
+        for path in paths
+        if not path.startswith(libraries)
+        and {"site-packages", "dist-packages"}.isdisjoint(path.split(os.sep))
+        # A path must fit on one line of UTF-8, and some modules have a made-up __file__.
+        and path.isprintable()
+        and os.path.isfile(path)
+    )

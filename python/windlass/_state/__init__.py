@@ -1,0 +1,1 @@
+"""Models and training state in any framework, and how they are saved."""

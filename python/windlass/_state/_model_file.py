@@ -1,0 +1,102 @@
+"""Reads and writes whole models as safetensors files.
+
+The `safetensors` package is not used, because its NumPy interface supports neither bfloat16 nor complex128.
+"""
+
+import errno
+import json
+import time
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from .._errors import refused, warn
+from . import _tree
+from ._files import write_atomically
+from ._replica import Named, Replica
+
+_DTYPES = {
+    **{f"{kind.upper()}{8 * size}": np.dtype(f"{kind}{size}") for kind in "iu" for size in (1, 2, 4, 8)},
+    **{f"F{8 * size}": np.dtype(f"f{size}") for size in (2, 4, 8)},
+    "BOOL": np.dtype(bool),
+    "C64": np.dtype(np.complex64),
+}
+_NAMES = {dtype: name for name, dtype in _DTYPES.items()}
+READ_ERRORS = (OSError, ValueError, KeyError, TypeError)
+
+
+def write(path: Path, arrays: Named) -> None:
+    """Saves the arrays, and waits for space if the disk is full. complex128 is saved as complex64."""
+    arrays = {name: a.astype(np.complex64) if a.dtype == np.complex128 else a for name, a in arrays.items()}
+    # Wider types come first, so that every tensor is aligned.
+    arrays = dict(sorted(arrays.items(), key=lambda item: -item[1].itemsize))
+    header, end = {}, 0
+    for name, array in arrays.items():
+        offsets = [end, end := end + array.nbytes]
+        header[name] = {"dtype": _NAMES[array.dtype], "shape": array.shape, "data_offsets": offsets}
+    text = json.dumps(header).encode()
+    text += b" " * (-len(text) % 8)
+    parts = [len(text).to_bytes(8, "little"), text, *map(_tree.bytes_of, arrays.values())]
+    while True:
+        try:
+            return write_atomically(path, *parts)
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            warn(
+                f"the trained model cannot be saved yet: {error.strerror}",
+                hint=f"free some space in {path.parent}",
+            )
+        time.sleep(1)
+
+
+def load_into(replica: Replica, path: Path, required: list[str]) -> None:
+    """Loads a file that has the required tensors, and none that the model lacks."""
+    hint = "pass a model with the same architecture to `--init-from`"
+    try:
+        stored = read(path)
+    except READ_ERRORS as error:
+        raise refused(f"cannot read the model in {path}: {error}", hint=hint) from error
+    own = replica.read_all()
+    # torch.compile adds this to every name.
+    stored = {name if name in own else name.replace("_orig_mod.", ""): a for name, a in stored.items()}
+    saved = replica.state_dict().keys()
+    known = own.keys() | saved | replica.tables.saved_names
+    problems = [f"has the tensor {name}, which the model lacks" for name in stored if name not in known]
+    # No model file has the buffers that are not persistent.
+    problems += [f"lacks the tensor {name}" for name in required if name in saved and name not in stored]
+    loaded = {name: _as_complex(stored[name], like) for name, like in own.items() if name in stored}
+    problems += [
+        f"has {name} of shape {list(array.shape)}, but the model expects {list(own[name].shape)}"
+        for name, array in loaded.items()
+        if array.shape != own[name].shape
+    ]
+    if problems:
+        raise refused(f"{path} {problems[0]}", hint=hint)
+    replica.write(loaded)
+
+
+def _as_complex(array: NDArray[Any], like: NDArray[Any]) -> NDArray[Any]:
+    """Converts pairs of floats, as the servers store them, if the model's tensor is complex."""
+    is_pairs = like.dtype.kind == "c" and array.shape == (*like.shape, 2)
+    return array[..., 0] + 1j * array[..., 1] if is_pairs else array
+
+
+def read(path: Path) -> Named:
+    """Maps a file into memory. Raises one of `READ_ERRORS` if it is missing or damaged."""
+    data = np.memmap(path, np.uint8, "c")
+    start = 8 + int.from_bytes(data[:8].tobytes(), "little")
+    header = json.loads(data[8:start].tobytes())
+    header.pop("__metadata__", None)
+    arrays: Named = {}
+    for name, entry in header.items():
+        begin, end = entry["data_offsets"]
+        raw = np.asarray(data[start + begin : start + end])
+        if entry["dtype"] == "BF16":
+            arrays[name] = (raw.view(np.uint16).astype(np.uint32) << 16).view(np.float32)
+        else:
+            arrays[name] = raw.view(_DTYPES[entry["dtype"]])
+        arrays[name] = arrays[name].reshape(entry["shape"])
+    return arrays

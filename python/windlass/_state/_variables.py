@@ -1,0 +1,74 @@
+"""Chooses the tensors that the servers store, and converts between those and a replica."""
+
+import hashlib
+from collections.abc import Collection
+
+import numpy as np
+
+from .._errors import refused
+from . import _tree
+from ._layout import Flat, FlatLayout, flatten
+from ._replica import Kind, Named, Replica
+
+# The servers store frozen parameters, so that a script can unfreeze them, unless there are more than these.
+FROZEN_MAX = 50_000_000
+
+
+class Variables:
+    """The part of a model that the servers store as float32."""
+
+    def __init__(self, replica: Replica, share: str, is_released_format: bool) -> None:
+        kinds, arrays = replica.kinds(), replica.read_all()
+        frozen = [name for name, kind in kinds.items() if kind is Kind.FROZEN]
+        is_large = sum(arrays[name].size for name in frozen) > FROZEN_MAX
+        # These are neither variables nor part of the saved state. Every worker loads them by itself.
+        self.omitted = set(frozen) if is_large or is_released_format else set()
+        skipped = set(frozen) if share == "gradients" else self.omitted
+        self.names = [
+            name
+            for name, kind in kinds.items()
+            if kind is not Kind.EXACT and name not in skipped and (arrays[name].size or is_released_format)
+        ]
+        if not self.names:
+            raise refused("there are no parameters to train", hint="pass at least one floating-point tensor")
+        self.statistics = [name for name in self.names if kinds[name] is Kind.STATISTIC]
+        self.layout = FlatLayout(arrays[name] for name in self.names)
+        self.places = dict(zip(self.names, self.layout.slices, strict=True))
+        self.declared = list(zip(self.names, self.layout.shapes, strict=True))
+
+    def empty(self) -> Flat:
+        """Returns an uninitialized buffer."""
+        return np.empty(self.layout.size, np.float32)
+
+    def pack(self, replica: Replica, into: Flat) -> Flat:
+        """Copies the replica's variables into a buffer, and returns that."""
+        self.layout.pack(replica.read(self.names).values(), into)
+        return into
+
+    def pieces(self, replica: Replica) -> list[Flat]:
+        """Returns what `pack` would, as one array per variable and without a copy if possible."""
+        return [flatten(array) for array in replica.read(self.names).values()]
+
+    def views(self, flat: Flat, without: Collection[str] = ()) -> Named:
+        """Returns the variables in a buffer by name."""
+        pairs = zip(self.names, self.layout.views(flat), strict=True)
+        return {name: view for name, view in pairs if name not in without}
+
+    def remainder(self, replica: Replica) -> Named:
+        """Returns the tensors that the servers' variables do not hold exactly."""
+        return {
+            name: array
+            for name, array in replica.read_all().items()
+            if name not in self.omitted and (name not in self.places or not _fits_float32(array))
+        }
+
+    def omitted_digest(self, replica: Replica) -> str:
+        """Returns a hash with which workers compare the omitted tensors, or "" if there are none."""
+        digest = hashlib.blake2b(digest_size=8)
+        for array in replica.read([name for name in replica.kinds() if name in self.omitted]).values():
+            digest.update(_tree.bytes_of(array))
+        return digest.hexdigest() if self.omitted else ""
+
+
+def _fits_float32(array: np.ndarray) -> bool:
+    return np.can_cast(array.dtype, np.complex64 if array.dtype.kind == "c" else np.float32)

@@ -1,0 +1,1 @@
+"""Partitions a script's data loaders."""

@@ -1,0 +1,241 @@
+"""The loader that `join` returns."""
+
+import contextlib
+import gc
+import itertools
+import weakref
+from collections.abc import Generator, Iterator
+from typing import Any
+
+import numpy as np
+import torch
+
+from ..._batches import Epoch, StreamEpoch, deliver
+from ..._errors import refused, warn
+from ..._runtime._launcher import rank, worker_info, world_size
+from ..._state._progress import Cursor
+from .._exchange._average import AverageTraining
+from .._exchange._group import Follower
+from .._exchange._training import Training
+from .._observer import driver
+from .._steps import examples_in
+from ._epochs import Fetcher, IndexEpoch
+from ._order import Batching, Division, division_of, has_indices, length_of, total_if_sharded
+from ._stream import every_nth
+
+
+class PartitionedLoader:
+    """Yields this worker's batches while the script trains, and all batches otherwise."""
+
+    def __init__(self, loader: Any, partition: bool, labels: Any, is_federated: bool) -> None:
+        self.original = loader
+        self.division = division_of(loader, partition, is_federated)
+        self.has_indices = has_indices(loader)
+        self._batching = Batching(loader, labels) if self.has_indices else None
+        self._fetcher = None if self._batching is None else Fetcher(loader)
+        if self._batching is None and self.division is Division.FIXED and worker_info().partition != "iid":
+            raise refused(
+                f"`--partition {worker_info().partition}` needs a DataLoader over a map-style dataset",
+                hint="partition the data with windlass.shard(), and pass partition=False to join()",
+            )
+        # Whether the script may also use this loader for loops that do not train, and whether it has trained.
+        self.is_guessed = self.has_trained = False
+        self._latest: weakref.ref[_Iterator] | None = None
+        self._averages = False
+        # Maps this worker's number of batches at `join` to that of its steps, which includes fillers.
+        self._padded_lengths: dict[int, int] = {}
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "original":
+            raise AttributeError(name)
+        return getattr(self.original, name)
+
+    def total_examples(self) -> int:
+        """Returns the examples in one epoch of all workers, or 0 if that is unknown."""
+        dataset = getattr(self.original, "dataset", None)
+        length = length_of(dataset) or 0
+        if self.division is not Division.OWN:
+            return length
+        own = length_of(getattr(self.original, "sampler", None)) or length
+        return total_if_sharded(dataset) or own * world_size()
+
+    def __len__(self) -> int:
+        if not torch.is_grad_enabled():
+            return len(self.original)
+        if (training := driver().training) is not None:
+            self._averages = training.strategy.averages
+        length = self.own_length(self._averages)
+        return self._padded_lengths.get(length, length)
+
+    def count_fillers(self, training: Training) -> None:
+        """Makes `len` the same on all workers that take the same steps, because schedules depend on it."""
+        if training.strategy.averages and self.division is not Division.SHARED:
+            own = 0 if length_of(self.original) is None else self.own_length(averages=True)
+            self._padded_lengths = {own: max(training.strategy.gather_numbers(own, "joining the run"))}
+
+    def own_length(self, averages: bool) -> int:
+        """Returns the number of batches in one epoch of this worker."""
+        if self._batching is not None:
+            return self._batching.count(self.division, averages)
+        if self.division is Division.OWN:
+            return len(self.original)
+        return len(range(0 if averages else rank(), len(self.original), world_size()))
+
+    def __iter__(self) -> Iterator[Any]:
+        training, follower = driver().training, driver().follower
+        if not torch.is_grad_enabled():
+            return self.read_all()
+        if training is None:
+            return self.read_all() if follower is None else self._follow(follower)
+        # The script may still hold the iterator of an epoch that it has abandoned.
+        if self._latest is not None and (previous := self._latest()) is not None:
+            previous.abandon()
+        iterator = _Iterator(self, training)
+        self._latest = weakref.ref(iterator)
+        return iterator
+
+    def read_all(self) -> Iterator[Any]:
+        """Returns the original loader's iterator."""
+        iterate = getattr(type(self.original).__iter__, "__wrapped__", iter) if self.is_guessed else iter
+        batches: Iterator[Any] = iterate(self.original)
+        return batches
+
+    def _own_stream(self, training: Training | None, epoch: int) -> Iterator[Any]:
+        if self.division is Division.OWN:
+            return self.read_all()
+        batches = self.original if isinstance(self.original, (list, tuple)) else _Lazy(self)
+        return every_nth(batches, None if training is None else training.strategy, epoch)
+
+    def open_epoch(self, training: Training, cursor: Cursor) -> Epoch:
+        """Returns the source of this worker's batches."""
+        if isinstance(training, AverageTraining):
+            training.check_structure()
+        if self._batching is None or self._fetcher is None:
+            return StreamEpoch(
+                training.strategy, cursor, lambda: self._own_stream(training, cursor.epoch), examples_in
+            )
+        dataset = self.original.dataset
+        return IndexEpoch(training.strategy, cursor, self._batching, self.division, self._fetcher, dataset)
+
+    def read_rest(self, epoch: Epoch) -> Iterator[Any]:
+        """Returns all batches except the first of this worker, for a loop that turns out not to train."""
+        if not isinstance(epoch, IndexEpoch):
+            first = 0 if self.division is Division.OWN else rank()
+            return (batch for index, batch in enumerate(self.read_all()) if index != first)
+        assert self._batching is not None and self._fetcher is not None
+        order = self._batching.draw()
+        rest = self._batching.select(order, ~np.isin(order.indices, epoch.steps[0].indices))
+        return self._fetcher.load([rest[batch] for batch in range(len(rest))])
+
+    def _follow(self, follower: Follower) -> Iterator[Any]:
+        """Yields the same batch numbers as the leader of this worker's process group."""
+        if (start := follower.receive()) is None:
+            return
+        epoch, completed = start
+        batches: Iterator[Any]
+        if self._batching is None or self._fetcher is None:
+            batches = itertools.islice(self._own_stream(None, epoch), completed, None)
+        else:
+            self._fetcher.draw_seed()
+            order = self._batching.own(self.division, epoch)
+            batches = self._fetcher.load([order[batch] for batch in range(completed, len(order))])
+        for batch in batches:
+            yield batch
+            if follower.is_over:
+                break
+        follower.receive()
+
+
+class _Lazy:
+    def __init__(self, loader: PartitionedLoader) -> None:
+        self._loader = loader
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._loader.read_all()
+
+
+class _Iterator:
+    """One epoch of a `PartitionedLoader`."""
+
+    def __init__(self, loader: PartitionedLoader, training: Training) -> None:
+        self._loader, self._training = loader, training
+        self._has_started, self._steps_at_start = False, training.strategy.progress.steps
+        # The number of batches that the script had finished before a restart, once that is known.
+        self._completed = [0]
+        self._batches = _train(loader, training, self._completed)
+        self._is_counting = False
+
+    def __iter__(self) -> "_Iterator":
+        return self
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def abandon(self) -> None:
+        """Ends the epoch, unless the script is using it together with the next one."""
+        if self._has_started and self._steps_at_start != self._training.strategy.progress.steps:
+            self._batches.close()
+
+    def __next__(self) -> Any:
+        if self._is_counting:
+            return None
+        self._has_started = True
+        batch = next(self._batches)
+        if completed := self._completed.pop() if self._completed else 0:
+            self._advance_enumerate(completed)
+        return batch
+
+    def _advance_enumerate(self, count: int) -> None:
+        """Makes `enumerate(loader)` continue its count, on which gradient accumulation usually depends."""
+        self._is_counting = True
+        for counter in gc.get_referrers(self):
+            if type(counter) is enumerate:
+                # It takes its next number only after this call has returned.
+                for _ in range(count):
+                    next(counter)
+        self._is_counting = False
+
+
+def _train(loader: PartitionedLoader, training: Training, completed: list[int]) -> Generator[Any, None, None]:
+    opened: list[tuple[Epoch, Cursor]] = []
+
+    def open_epoch(cursor: Cursor) -> Epoch:
+        opened.append((loader.open_epoch(training, cursor), cursor))
+        completed[0] = opened[0][0].completed
+        return opened[0][0]
+
+    key, delivered, steps_before = object(), 0, training.strategy.progress.steps
+    try:
+        with contextlib.closing(deliver(training.strategy, open_epoch)) as batches:
+            for batch in batches:
+                epoch, cursor = opened[0]
+                if training.leader is not None and not delivered:
+                    training.leader.synchronize((cursor.epoch, epoch.completed))
+                training.on_batch(key, batch)
+                delivered += 1
+                yield batch.data
+                loader.has_trained |= cursor.has_trained
+                if loader.is_guessed and not cursor.has_trained:
+                    break
+            else:
+                if training.leader is not None:
+                    training.leader.synchronize()
+                if training.strategy.progress.steps == steps_before:
+                    training.manual_update_check.run()
+                if delivered and not opened[0][1].has_trained:
+                    warn(
+                        "a loop over the loader did not train, and got only this worker's batches",
+                        hint="put it inside torch.no_grad() to get all batches; to train, call "
+                        "backward() in it",
+                    )
+                return
+    finally:
+        training.batches.pop(key, None)
+        if opened and not opened[0][1].has_trained:
+            # No step has used these examples.
+            training.steps.take_examples()
+    training.unpartitioned_loops += 1
+    try:
+        yield from loader.read_rest(opened[0][0])
+    finally:
+        training.unpartitioned_loops -= 1

@@ -1,0 +1,1 @@
+"""The drivers of scripts that have no process group over the servers."""

@@ -1,0 +1,170 @@
+"""Joins the run on behalf of a script that does not mention Windlass, for `python -m windlass`."""
+
+import gc
+import traceback
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn.modules.module import register_module_forward_pre_hook
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
+
+from ..._errors import refused, warn
+from ..._runtime._launcher import launcher, world_size
+from .. import _compat, _patches, _registry
+from .._data._loader import PartitionedLoader
+from .._data._order import Division
+from .._exchange import _group
+from ._joined import Joined, Request
+
+# The attribute of a DataLoader that holds its partitioned counterpart.
+_ATTRIBUTE = "_windlass"
+_LIGHTNING = "Lightning's Trainer", 'pass strategy="ddp", and the number of workers per node as devices='
+# The packages of trainers, each with its name and with how to make it open a process group.
+_TRAINERS = {
+    "lightning.pytorch.": _LIGHTNING,
+    "pytorch_lightning.": _LIGHTNING,
+    "transformers.trainer": (
+        "The Trainer of Transformers",
+        "without GPUs, pass use_cpu=True to TrainingArguments",
+    ),
+}
+
+
+class Automatic(Joined):
+    """Guesses the arguments of `join`, until the script calls that itself or opens a process group."""
+
+    def __init__(self) -> None:
+        # The optimizers that have been considered for a training.
+        self._seen: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        # Whether the script has been given the length of a partitioned loader.
+        self.has_guessed_length = False
+        # The loaders that are yielding all of their data because the model is in evaluation mode.
+        self._evaluating: list[PartitionedLoader] = []
+        self._forward_hook = register_module_forward_pre_hook(self._before_forward)
+        _patches.LOADER_ITER.install(self._iterate)
+
+    def deactivate(self) -> None:
+        self._forward_hook.remove()
+        _patches.LOADER_ITER.undo()
+        super().deactivate()
+
+    def _iterate(self, iterate: Callable[..., Iterator[Any]], loader: DataLoader[Any]) -> Iterator[Any]:
+        if not (_may_train(loader) and _registry.optimizers()):
+            return iterate(loader)
+        self.join_if_ready(loader)
+        partitioned = _counterpart(loader)
+        modules = [] if self.training is None else self.training.replica.modules
+        if modules and not partitioned.has_trained and not any(module.training for module in modules):
+            return self._evaluate(partitioned)
+        return iter(partitioned)
+
+    def _evaluate(self, loader: PartitionedLoader) -> Iterator[Any]:
+        self._evaluating.append(loader)
+        try:
+            yield from loader.read_all()
+        finally:
+            self._evaluating.remove(loader)
+
+    def partitioned_length(self, loader: DataLoader[Any]) -> int | None:
+        """Returns this worker's number of batches if the loader is for training.
+
+        Before the first step, that is known of no loader, although schedules are computed from their lengths.
+        A loader that shuffles is then taken to be for training.
+        """
+        if not _may_train(loader) or _group.has_peers() or (link := launcher()) is None:
+            return None
+        partitioned, training = vars(loader).get(_ATTRIBUTE), self.training
+        is_before_steps = training is None or not training.strategy.progress.steps or self._new_optimizers()
+        shuffles = isinstance(loader.sampler, torch.utils.data.RandomSampler)
+        if not (partitioned is not None and partitioned.has_trained or shuffles and is_before_steps):
+            return None
+        averages = link.averaging_obstacle is None if training is None else training.strategy.averages
+        partitioned = _counterpart(loader)
+        if partitioned.division is Division.OWN or not partitioned.has_indices:
+            return None
+        self.has_guessed_length = True
+        return partitioned.own_length(averages)
+
+    def _before_forward(self, module: nn.Module, _: Any) -> None:
+        if torch.is_grad_enabled() and module.training and not torch.compiler.is_compiling():
+            self.join_if_ready()
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        super().after_step(optimizer)
+        for loader in self._evaluating:
+            loader.has_trained = True
+            warn(
+                "the script trains while its model is in evaluation mode, so every worker got all the data "
+                "of this epoch",
+                hint="call model.train() before the loop, or pass the loader to windlass.torch.join()",
+            )
+
+    def _new_optimizers(self) -> list[Optimizer]:
+        return [optimizer for optimizer in _registry.optimizers() if optimizer not in self._seen]
+
+    def join_if_ready(self, loader: DataLoader[Any] | None = None) -> None:
+        """Begins a training if the script has a new optimizer for parameters that are not being trained."""
+        new = self._new_optimizers()
+        parameters = [p for optimizer in new for p in _registry.parameters_of(optimizer)]
+        if not parameters or any(nn.parameter.is_lazy(p) for p in parameters):
+            return
+        _check_no_trainer()
+        self._seen.update(new)
+        if self.training is not None:
+            known = {id(p) for p in self.training.replica.parameters().values()}
+            # An optimizer of plain tensors, such as adversarial inputs, is the worker's own business.
+            if all(id(p) in known or not isinstance(p, nn.Parameter) for p in parameters):
+                return
+        self.finish_training()
+        # The optimizers of earlier trainings may be garbage that would be collected at different times.
+        gc.collect()
+        optimizers = _registry.optimizers()
+        self.begin(
+            Request(_modules_of(optimizers), optimizers, None if loader is None else _counterpart(loader))
+        )
+
+
+def _may_train(loader: DataLoader[Any]) -> bool:
+    return torch.is_grad_enabled() and not hasattr(loader, "is_windlass_copy")
+
+
+def _counterpart(loader: DataLoader[Any]) -> PartitionedLoader:
+    if _ATTRIBUTE not in vars(loader):
+        link = None if _group.is_follower() else launcher()
+        partitioned = PartitionedLoader(loader, True, None, link is not None and link.is_federated)
+        partitioned.is_guessed = not _group.has_peers()
+        setattr(loader, _ATTRIBUTE, partitioned)
+    counterpart: PartitionedLoader = getattr(loader, _ATTRIBUTE)
+    return counterpart
+
+
+def _check_no_trainer() -> None:
+    """A trainer relies on the lengths of its loaders, so it has to partition them itself."""
+    if _group.has_peers() or world_size() == 1:
+        return
+    for frame, _ in traceback.walk_stack(None):
+        for package, (name, hint) in _TRAINERS.items():
+            if str(frame.f_globals.get("__name__")).startswith(package):
+                raise refused(
+                    f"{name} has not opened a process group, so it runs as a single process", hint=hint
+                )
+
+
+def _modules_of(optimizers: list[Optimizer]) -> list[nn.Module]:
+    """Returns the outermost modules that contain the optimizers' parameters, in the order of those."""
+    modules = [module for module in _registry.scan(nn.Module) if _compat.is_constructed(module)]
+    children = {id(child) for module in modules for child in module.children()}
+    roots = [(m, {id(p) for p in m.parameters()}) for m in modules if id(m) not in children]
+    chosen: list[nn.Module] = []
+    covered: set[int] = set()
+    for parameter in (p for optimizer in optimizers for p in _registry.parameters_of(optimizer)):
+        owners = [root for root in roots if id(parameter) in root[1]]
+        if owners and id(parameter) not in covered:
+            module, owned = max(owners, key=lambda root: len(root[1]))
+            chosen.append(module)
+            covered |= owned
+    return chosen

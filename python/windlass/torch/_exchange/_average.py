@@ -1,0 +1,152 @@
+"""Averages a PyTorch model's gradients over all workers by the time that `backward()` returns."""
+
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import torch
+from torch.optim import Optimizer
+
+from ..._batches import Batch
+from ..._errors import warn
+from ..._strategies import Average
+from .. import _compat, _registry
+from .._model._replica import TorchReplica
+from .._steps import Closure
+from ._early import EarlySending, gradient_state, has_changed
+from ._in_place import Exchange
+from ._training import Training
+
+
+class AverageTraining(Training):
+    """A gradient that has been averaged is equal on all workers, so averaging it again changes nothing.
+
+    Accumulation therefore needs no bookkeeping: each exchange averages whatever the gradients hold.
+    """
+
+    strategy: Average
+
+    def __init__(self, strategy: Average, replica: TorchReplica) -> None:
+        super().__init__(strategy, replica)
+        self._structure = self._current_structure()
+        # Activation checkpointing looks up rows during the backward pass, for which the client must be free.
+        self._early = EarlySending(strategy.launcher.overlaps and not replica.tables)
+        # The loaders that the latest batches came from, and whether a gradient has been computed on those.
+        self._advanced: set[object] = set()
+        self._has_used_batches = False
+        # Whether `no_sync` has left gradients that are not averaged yet.
+        self._has_local_gradients = False
+        # The gradient tensors of the last exchange, and the optimizers that have stepped since.
+        self._averaged: weakref.WeakValueDictionary[int, torch.Tensor] = weakref.WeakValueDictionary()
+        self._stepped: weakref.WeakSet[Optimizer] = weakref.WeakSet(replica.state.optimizers())
+
+    def _current_structure(self) -> list[int]:
+        return [id(parameter) for parameter in self.replica.parameters().values()]
+
+    def check_structure(self) -> None:
+        """Treats new layers like loaded weights, because each worker has initialized its own."""
+        if (structure := self._current_structure()) != self._structure:
+            self._structure = structure
+            self.strategy.weights_loaded()
+
+    def _weight(self) -> int:
+        return min((batch.examples for batch in self._current_batches()), default=1)
+
+    def _current_batches(self) -> list[Batch]:
+        """Returns the batches of this step, without those of iterators that the script has only peeked at."""
+        return [batch for loader, batch in self.batches.items() if loader in self._advanced]
+
+    def on_batch(self, loader: object, batch: Batch) -> None:
+        if self._has_local_gradients and not batch.is_even:
+            # So far, all batches had equal weights, which this one will not.
+            self._exchange(weight=1)
+        if self._has_used_batches:
+            self._advanced, self._has_used_batches = set(), False
+        self._advanced.add(loader)
+        super().on_batch(loader, batch)
+
+    def backward(self, run_backward: Callable[[], None], roots: Any, loss: float | None) -> None:
+        if not self.strategy.progress.steps and self.strategy.launcher.size > 1 and _compat.is_summed(roots):
+            warn(
+                'the loss has reduction="sum", but gradients are averaged over the workers, so they are '
+                "smaller than those of the joined batch",
+                hint='use reduction="mean", or multiply the loss by windlass.world_size()',
+            )
+        self.strategy.prepare()
+        self.steps.before_backward()
+        reported = self.steps.loss_before_step(loss)
+        parameters = self.replica.parameters().values()
+        before = [gradient_state(parameter) for parameter in parameters]
+        is_local = self.is_accumulating and all(batch.is_even for batch in self._current_batches())
+        if is_local:
+            exchange = None
+            run_backward()
+        else:
+            exchange = self._early.run(
+                run_backward, roots, self._trained(), lambda: self._begin(self._weight(), reported)
+            )
+        if exchange is None and not any(map(has_changed, parameters, before)):
+            return
+        self._has_used_batches = True
+        if is_local:
+            self.strategy.before_step()
+            self._has_local_gradients = True
+        else:
+            self._finish(exchange or self._begin(self._weight(), reported))
+        self.steps.on_backward(loss)
+
+    def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
+        self.strategy.before_step()
+        if closure is not None:
+            return lambda: self._run_closure(closure)
+        gradients = [p.grad for p in _registry.parameters_of(optimizer) if p.grad is not None]
+        is_set_by_hand = optimizer in self._stepped or any(id(g) not in self._averaged for g in gradients)
+        if self._has_local_gradients or is_set_by_hand:
+            self._exchange(1 if self._has_local_gradients else self._weight())
+        return None
+
+    def _run_closure(self, closure: Closure) -> Any:
+        """Returns the mean loss, on which a line search takes the same decisions on all workers."""
+        loss = closure()
+        if loss is None:
+            return None
+        value = np.asarray(float(loss.detach() if isinstance(loss, torch.Tensor) else loss))
+        mean = float(self.strategy.mean(value, self._weight(), "closure"))
+        return torch.full_like(loss.detach(), mean) if isinstance(loss, torch.Tensor) else mean
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        self.steps.on_optimizer_step(optimizer)
+        self._stepped.add(optimizer)
+        self._count_step(optimizer)
+        self.strategy.after_step(0)
+
+    def _trained(self) -> dict[str, torch.Tensor]:
+        """Returns the parameters from the last to the first, as a backward pass usually reaches them."""
+        return {name: p for name, p in reversed(self.replica.parameters().items()) if p.requires_grad}
+
+    def _begin(self, weight: int, loss: float | None) -> Exchange:
+        self.check_structure()
+        parameters = list(self._trained().values())
+        return Exchange(self.strategy, parameters, weight, self.steps.take_examples(), loss)
+
+    def _exchange(self, weight: int) -> None:
+        self._finish(self._begin(weight, self.steps.loss_before_step()))
+
+    def _finish(self, exchange: Exchange) -> None:
+        optimizers = [o for o in self.replica.state.optimizers() if o in self._stepped]
+        lrs = [
+            float(group["lr"]) for o in optimizers for group in o.param_groups if group.get("lr") is not None
+        ]
+        tables = {module for module in self.replica.table_modules.values() if module.proxy.requires_grad}
+        for module in tables:
+            module.gradients.follow(module.proxy)
+        fraction = exchange.finish(repr(lrs).encode())
+        for module in tables:
+            module.gradients.after_averaging(module.proxy, fraction)
+        self.strategy.average_statistics(exchange.weight)
+        self._averaged = weakref.WeakValueDictionary(
+            {id(p.grad): p.grad for p in exchange.parameters if p.grad is not None}
+        )
+        self._has_local_gradients = False
+        self._stepped.clear()

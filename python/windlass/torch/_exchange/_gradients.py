@@ -1,0 +1,122 @@
+"""Replaces the step of a PyTorch optimizer with a push to the servers' optimizer."""
+
+from typing import Any
+
+import torch
+from torch.optim import Optimizer
+
+from ..._errors import refused, warn
+from ..._strategies import Gradients
+from ..._strategies.choice import USE_UPDATES
+from .. import _patches
+from .._model._replica import TorchReplica
+from .._steps import Closure
+from .._tables import _row_steps
+from ._optim import Hyperparameters
+from ._overlap import Overlap, gradient_of
+from ._training import Training
+
+
+class GradientsTraining(Training):
+    """The script's optimizer only supplies the learning rate."""
+
+    strategy: Gradients
+
+    def __init__(
+        self, strategy: Gradients, replica: TorchReplica, optimizer: Optimizer, overlap: bool
+    ) -> None:
+        super().__init__(strategy, replica)
+        self._optimizer, self._hyperparameters = optimizer, Hyperparameters(optimizer)
+        self._overlap: Overlap | None = None
+        # The learning rate of a push that started during the backward pass.
+        self._overlapped_lr: float | None = None
+        if overlap:
+            self._flat = strategy.variables.empty()
+            named, places = self._parameters(), strategy.variables.places
+            views = [torch.from_numpy(self._flat[places[name]]) for name in named]
+            self._overlap = Overlap(named, views, self._send_from)
+        self._hooks = [
+            optimizer.register_state_dict_pre_hook(self._on_state_read),
+            optimizer.register_load_state_dict_pre_hook(self._on_state_load),
+        ]
+        self._restore_step = _patches.replace_step(optimizer, self._step)
+
+    def _parameters(self) -> dict[str, torch.Tensor]:
+        return {
+            name: p for name, p in self.replica.parameters().items() if name in self.strategy.variables.places
+        }
+
+    def _on_state_read(self, _: Optimizer) -> None:
+        if not self.replica.state.is_busy:
+            warn(
+                "optimizer.state_dict() has no moments, because the servers run the optimizer",
+                hint=USE_UPDATES,
+            )
+
+    def _on_state_load(self, _: Optimizer, state_dict: dict[str, Any]) -> None:
+        if state_dict["state"] and not self.replica.state.is_busy:
+            raise refused(
+                "the script loads optimizer state, but the servers run the optimizer", hint=USE_UPDATES
+            )
+
+    def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
+        raise refused(
+            f"the script steps a second optimizer ({type(optimizer).__name__}), but the servers run only "
+            "the first",
+            hint=USE_UPDATES,
+        )
+
+    def _step(self, closure: Closure | None) -> Any:
+        with torch.enable_grad():
+            loss = None if closure is None else closure()
+        lr, parameters = self._hyperparameters.current_lr(), self._parameters()
+        self.strategy.before_step()
+        self.strategy.check_unedited()
+        _row_steps.step(self._optimizer)
+        proxies = {id(module.proxy) for module in self.replica.table_modules.values()}
+        if unused := next(
+            (n for n, p in parameters.items() if p.grad is None and id(p) not in proxies), None
+        ):
+            warn(
+                f"{unused} has no gradient, but the servers still apply weight decay and momentum to it",
+                hint=f"to skip it as PyTorch does, {USE_UPDATES}",
+            )
+        self.steps.on_optimizer_step(self._optimizer)
+        if self._overlap is None:
+            gradients = {name: gradient_of(p).numpy() for name, p in parameters.items()}
+            self.strategy.push(gradients, self.steps.take_examples(), lr, self.steps.loss)
+        else:
+            self._begin_overlapped_push(lr)
+            self._overlap.complete()
+            self._overlapped_lr = None
+            self.strategy.push(self._flat, self.steps.take_examples(), lr, self.steps.loss)
+        _row_steps.after_step()
+        self._count_step(self._optimizer)
+        return loss
+
+    def _send_from(self, parameter: int) -> None:
+        lr = self._hyperparameters.current_lr()
+        self._begin_overlapped_push(lr)
+        self.strategy.push_from(parameter, self._flat, self.steps.examples or 1, lr)
+
+    def _begin_overlapped_push(self, lr: float) -> None:
+        if self._overlapped_lr is None:
+            self.strategy.before_step()
+            # Buffers are the last variables, so they are sent first.
+            for name, delta in self.strategy.statistics_deltas().items():
+                self._flat[self.strategy.variables.places[name]] = delta
+            self._overlapped_lr = lr
+        elif self._overlapped_lr != lr:
+            raise refused(
+                "the learning rate changed between backward() and optimizer.step()",
+                hint="change it after optimizer.step(), or remove overlap=True",
+            )
+
+    def finish(self) -> None:
+        if not self.strategy.is_finished:
+            for hook in self._hooks:
+                hook.remove()
+            if self._overlap is not None:
+                self._overlap.remove()
+            self._restore_step()
+        super().finish()

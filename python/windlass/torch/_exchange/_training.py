@@ -1,0 +1,114 @@
+"""Connects the events of a PyTorch training loop to a strategy."""
+
+from collections.abc import Callable
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+
+from ..._batches import Batch
+from ..._errors import refused, warn
+from ..._strategies import Strategy
+from .. import _registry
+from .._model._replica import TorchReplica
+from .._steps import Closure, StepTracker
+from ._group import Leader
+from ._manual import ManualUpdateCheck
+from ._schedules import ScheduleCheck
+
+
+class Training:
+    """A training in which the script's optimizers step by themselves, as they do with "updates"."""
+
+    def __init__(self, strategy: Strategy, replica: TorchReplica) -> None:
+        self.strategy, self.replica = strategy, replica
+        self.leader: Leader | None = None
+        # Whether the script is inside `no_sync`.
+        self.is_accumulating = False
+        # The current batch of each loader that the script is iterating over.
+        self.batches: dict[object, Batch] = {}
+        # The loops that get all of their data because they did not train on their first batch.
+        self.unpartitioned_loops = 0
+        self.schedule_check: ScheduleCheck | None = None
+        self.manual_update_check = ManualUpdateCheck(replica, strategy.averages)
+        # The depth of the step in progress. An optimizer may call another, as Lookahead does.
+        self.nested_steps = 0
+        self.steps = StepTracker(counts_each_optimizer=True)
+
+    def on_batch(self, loader: object, batch: Batch) -> None:
+        """Called before a loader yields a batch."""
+        # PyTorch calls no hook after a step that has raised an exception.
+        self.batches[loader], self.nested_steps = batch, 0
+        self.steps.on_batch(batch.examples)
+
+    def on_load(self, names: list[str]) -> None:
+        """Called when the script has loaded these tensors of the model."""
+        self.manual_update_check.on_load()
+        self.strategy.weights_loaded(names)
+
+    def backward(self, run_backward: Callable[[], None], roots: Any, loss: float | None) -> None:
+        """Runs a backward pass, which starts at the tensor or tensors `roots`."""
+        self.strategy.prepare()
+        self.steps.before_backward()
+        run_backward()
+        self.steps.on_backward(loss)
+        self.strategy.is_in_step = True
+        if self.batches:
+            self.strategy.progress.mark_trained()
+
+    def trains(self, optimizer: Optimizer) -> bool:
+        """Whether an optimizer updates the model. Raises `Refused` if it updates another model."""
+        own = {id(parameter) for parameter in self.replica.parameters().values()}
+        parameters = _registry.parameters_of(optimizer)
+        others = [p for p in parameters if id(p) not in own and p.requires_grad]
+        # An optimizer of plain tensors, such as adversarial inputs, is the worker's own business.
+        if others and (
+            any(id(p) in own for p in parameters) or any(isinstance(p, nn.Parameter) for p in others)
+        ):
+            raise refused(
+                f"{type(optimizer).__name__} updates a parameter of shape {list(others[0].shape)} that "
+                "was not passed to join()",
+                hint="pass all models and optimizers, as in join([generator, critic], [optimizer1, "
+                "optimizer2])",
+            )
+        is_own = any(id(parameter) in own for parameter in parameters)
+        if is_own and self.unpartitioned_loops and not self.batches:
+            raise refused(
+                "the script trains in a loop that did not call backward() for its first batch, so Windlass "
+                "gave every worker all of its data",
+                hint="pass the loader to windlass.torch.join(), instead of using `python -m windlass`",
+            )
+        return is_own
+
+    def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
+        """Called before an optimizer of the model steps. Returns the closure to step with."""
+        self.strategy.before_step()
+        return closure
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Called after an optimizer of the model has stepped."""
+        if self.steps.on_optimizer_step(optimizer):
+            self.strategy.after_step(self.steps.take_examples(), self.steps.loss)
+        self._count_step(optimizer)
+
+    def _count_step(self, optimizer: Optimizer) -> None:
+        self.manual_update_check.on_step()
+        if self.schedule_check is not None and self.strategy.progress.steps > 2:
+            check, self.schedule_check = self.schedule_check, None
+            check.run(self.replica.state, self.strategy.averages)
+        self.replica.state.count_step(optimizer)
+        if self.leader is not None:
+            self.leader.synchronize()
+
+    def finish(self) -> None:
+        """Waits for all workers, and loads the final tensors."""
+        if not self.strategy.is_finished:
+            self.manual_update_check.run()
+            self.strategy.finish()
+            if not (self.strategy.progress.steps or self.strategy.averages or self.strategy.is_over):
+                warn(
+                    "a worker's training ended without a step, so it has contributed nothing to the model",
+                    hint="update the parameters with optimizer.step(), and give every worker some data",
+                )
+            if self.leader is not None:
+                self.leader.synchronize()

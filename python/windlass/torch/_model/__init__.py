@@ -1,0 +1,1 @@
+"""Presents modules, optimizers and schedulers to the strategies."""

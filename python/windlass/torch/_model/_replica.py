@@ -1,0 +1,233 @@
+"""Presents PyTorch modules, and the parameters that optimizers update besides, as one replica."""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import nn
+
+from ..._errors import refused, warn
+from ..._state._replica import HostBytes, Kind, Named, Replica
+from ..._state._tables import Tables
+from .. import _registry
+from .._compat import COMPILED_PREFIX
+from .._tables._table_module import TableModule, without_rows
+from ._state import TrainingState
+
+# A sample has up to this many elements from each of up to this many parameters.
+_SAMPLE_SIZE = 8
+_NUMPY_FLOATS = (torch.float16, torch.float32, torch.float64, torch.complex64, torch.complex128)
+
+
+class TorchReplica(Replica):
+    """With several modules, each name starts with the module's index."""
+
+    def __init__(
+        self,
+        modules: Sequence[nn.Module],
+        optimizers: Sequence[torch.optim.Optimizer],
+        buffers: str = "mean",
+        schedulers: Sequence[Any] = (),
+        is_released_format: bool = False,
+    ) -> None:
+        self.modules, self._averages_buffers = list(modules), buffers == "mean"
+        self._strips_names = not is_released_format
+        self._extra: dict[str, torch.Tensor] = {}
+        known = {id(parameter) for parameter in self.parameters().values()}
+        others = {id(p): p for o in optimizers for p in _registry.parameters_of(o) if id(p) not in known}
+        self._extra = {f"parameter{index}": parameter for index, parameter in enumerate(others.values())}
+        tensors = self.parameters() | self._buffers()
+        for name, tensor in tensors.items():
+            if nn.parameter.is_lazy(tensor):
+                raise refused(f"{name} is not initialized yet", hint="call the model once before it joins")
+        floats = {name: t for name, t in tensors.items() if t.is_floating_point() or t.is_complex()}
+        # Masks with infinite elements cannot be averaged.
+        self._masks = {
+            name for name, b in self._buffers().items() if name in floats and not b.isfinite().all()
+        }
+        self.rounds_parameters = any(tensor.element_size() < 4 for tensor in floats.values())
+        if any(p.dtype in (torch.float64, torch.complex128) for p in self.parameters().values()):
+            warn(
+                "gradients and updates are sent as float32, so float64 parameters lose precision",
+                hint="convert the model with model.float()",
+            )
+        self.table_modules = {
+            uncompiled(name.removesuffix(".")): module
+            for name, module in self._named("named_modules", remove_duplicate=False)
+            if isinstance(module, TableModule)
+        }
+        self.tables = Tables({name: module.table for name, module in self.table_modules.items()})
+        self.state = TrainingState(self, optimizers, schedulers)
+        # How often `write` has been called.
+        self.writes = 0
+        # Some parameters, each with a copy of its first elements.
+        self._sample: list[tuple[torch.Tensor, torch.Tensor]] = []
+
+    def _named(self, method: str, **options: Any) -> Iterator[tuple[str, Any]]:
+        for index, module in enumerate(self.modules):
+            prefix = f"{index}." if len(self.modules) > 1 else ""
+            found = getattr(module, method)(**options)
+            for name, value in found.items() if isinstance(found, Mapping) else found:
+                yield prefix + (name.replace(COMPILED_PREFIX, "") if self._strips_names else name), value
+
+    def parameters(self) -> dict[str, torch.Tensor]:
+        """Returns each parameter once, also if it is tied."""
+        return _unique([*self._named("named_parameters"), *self._extra.items()])
+
+    def _buffers(self) -> dict[str, torch.Tensor]:
+        return {name: b for name, b in _unique(list(self._named("named_buffers"))).items() if not b.is_sparse}
+
+    def _tensors(self) -> dict[str, torch.Tensor]:
+        return self.parameters() | (self._buffers() if self._averages_buffers else {})
+
+    def names_in(self, module: nn.Module, without: Collection[str] = ()) -> list[str]:
+        """Returns the replica's names for a module's tensors, except for those with the given keys."""
+        named = (
+            *module.named_parameters(remove_duplicate=False),
+            *module.named_buffers(remove_duplicate=False),
+        )
+        skipped = set(without)
+        found = {id(tensor) for key, tensor in named if key not in skipped}
+        return [name for name, tensor in self._tensors().items() if id(tensor) in found]
+
+    def kinds(self) -> dict[str, Kind]:
+        def is_float(tensor: torch.Tensor) -> bool:
+            return tensor.is_floating_point() or tensor.is_complex()
+
+        kinds = {
+            name: Kind.PARAMETER if p.requires_grad else Kind.FROZEN if is_float(p) else Kind.EXACT
+            for name, p in self.parameters().items()
+        }
+        for name, buffer in self._buffers().items() if self._averages_buffers else ():
+            kinds[name] = Kind.STATISTIC if is_float(buffer) and name not in self._masks else Kind.EXACT
+        return kinds
+
+    def read(self, names: Collection[str]) -> Named:
+        tensors = self._tensors() if names else {}
+        if missing := [name for name in names if name not in tensors]:
+            raise refused(
+                f"the model no longer has the tensor {missing[0]}",
+                hint="change the structure of the model before join(), or join again afterward",
+            )
+        return {name: to_numpy(tensors[name]) for name in names}
+
+    def write(self, arrays: Mapping[str, NDArray[Any]]) -> None:
+        tensors = self._tensors() if arrays else {}
+        self.writes += 1
+        for name, array in arrays.items():
+            # Writing through `data` does not invalidate a graph that the script has retained.
+            tensors[name].data.copy_(torch.from_numpy(np.require(array, requirements="W")))
+
+    def host_bytes(self, runs_optimizer: bool) -> HostBytes:
+        trained = [p for p in self.parameters().values() if p.requires_grad]
+        states = [
+            (parameter, _state_tensors(optimizer, group) * parameter.nbytes)
+            for optimizer in (self.state.optimizers() if runs_optimizer else ())
+            for group in optimizer.param_groups
+            for parameter in group["params"]
+            if parameter.requires_grad
+        ]
+        return HostBytes(
+            now=sum(t.nbytes for t in (self.parameters() | self._buffers()).values() if t.is_cpu),
+            added=sum(p.nbytes for p in trained if p.is_cpu) + sum(size for p, size in states if p.is_cpu),
+            saved=sum(size for _, size in states),
+        )
+
+    def take_sample(self) -> None:
+        sampled = [parameter for parameter, _ in self._sample]
+        if not sampled:
+            trained = [p for p in self.parameters().values() if p.requires_grad and p.is_contiguous()]
+            sampled = trained[:: len(trained) // _SAMPLE_SIZE + 1]
+        self._sample = [(parameter, _first_elements(parameter).clone()) for parameter in sampled]
+
+    def differs_from_sample(self) -> bool:
+        # Moving a model to another device or dtype does not count as a change.
+        changes = [_first_elements(parameter) != before.to(parameter) for parameter, before in self._sample]
+        return 2 * sum(int(changed.sum()) for changed in changes) > sum(map(len, changes))
+
+    def state_dict(self) -> Named:
+        with without_rows():
+            tensors = [*self._named("state_dict"), *self._extra.items()]
+        return {name: to_numpy(t) for name, t in tensors if isinstance(t, torch.Tensor) and not t.is_sparse}
+
+    def saved_names(self) -> dict[str, str]:
+        names = {id(tensor): name for name, tensor in self._tensors().items()}
+        with without_rows():
+            saved = [*self._named("state_dict", keep_vars=True), *self._extra.items()]
+        return {key: names[id(tensor)] for key, tensor in saved if id(tensor) in names}
+
+    def shared_state(self) -> Any:
+        return self.state.capture()
+
+    def load_shared_state(self, state: Any, missed_steps: int) -> None:
+        self.state.restore(state, missed_steps)
+
+    def can_rewind(self, state: Any, replays_epochs: bool) -> bool:
+        # A scheduler that steps once per epoch can only be advanced by the script.
+        return replays_epochs or not state["has_epoch_schedulers"]
+
+    def rewind_shared_state(self, state: Any, steps: int) -> None:
+        self.state.rewind(state, steps)
+
+    def own_state(self) -> Any:
+        buffers = {} if self._averages_buffers else self._buffers()
+        return buffers, {key: generator.get_state() for key, generator in _loader_generators().items()}
+
+    def load_own_state(self, state: Any) -> None:
+        buffers, generators = state
+        for name, saved in buffers.items():
+            self._buffers()[name].data.copy_(saved)
+        for key, generator in _loader_generators().items():
+            if key in generators:
+                generator.set_state(generators[key])
+
+    def load_released_state(self, file: Path, steps: int) -> None:
+        self.state.restore_released(file, steps)
+
+
+def uncompiled(module_name: str) -> str:
+    """Returns the name that a module would have without `torch.compile`."""
+    return f"{module_name}.".replace(COMPILED_PREFIX, "").removesuffix(".")
+
+
+def to_numpy(tensor: torch.Tensor) -> NDArray[Any]:
+    """Returns a tensor as an array, without a copy if it is on the CPU and NumPy has its dtype."""
+    tensor = tensor.detach().cpu().resolve_conj()
+    needs_widening = tensor.is_floating_point() and tensor.dtype not in _NUMPY_FLOATS
+    return (tensor.float() if needs_widening else tensor).numpy()
+
+
+def _state_tensors(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> int:
+    """Returns how many tensors of a parameter's size an optimizer is known to store."""
+    if isinstance(optimizer, (torch.optim.Adam, torch.optim.AdamW)):
+        return 2
+    if isinstance(optimizer, (torch.optim.Adagrad, torch.optim.RMSprop)):
+        return 1
+    return int(isinstance(optimizer, torch.optim.SGD) and group["momentum"] != 0)
+
+
+def _first_elements(parameter: torch.Tensor) -> torch.Tensor:
+    return parameter.detach().reshape(-1)[:_SAMPLE_SIZE]
+
+
+def _unique(named: list[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
+    first = {id(tensor): name for name, tensor in reversed(named)}
+    return {name: tensor for name, tensor in named if first[id(tensor)] == name}
+
+
+def _loader_generators() -> dict[tuple[int, int], torch.Generator]:
+    """Returns generators by seed. Equal seeds are counted from the newest, as others may be garbage."""
+    loaders = _registry.live(torch.utils.data.DataLoader)
+    owners = [owner for loader in loaders for owner in (loader, getattr(loader, "sampler", None))]
+    generators = [getattr(owner, "generator", None) for owner in owners]
+    own = [g for g in generators if isinstance(g, torch.Generator) and not isinstance(g, PrivateGenerator)]
+    newest_first = list({id(generator): generator for generator in reversed(own)}.values())
+    seeds = [generator.initial_seed() for generator in newest_first]
+    return {(seed, seeds[:i].count(seed)): newest_first[i] for i, seed in enumerate(seeds)}
+
+
+class PrivateGenerator(torch.Generator):
+    """A generator that Windlass seeds for each epoch, so that it need not be saved."""

@@ -1,0 +1,1 @@
+"""The lookups, gradients and optimizer steps of embedding tables."""
