@@ -2,6 +2,7 @@
 
 import copy
 import io
+import pickle
 
 import pytest
 
@@ -195,3 +196,11 @@ def test_a_new_optimizer_that_inherits_the_state_of_rows_gets_a_warning(capsys, 
     step(table, second, 1)
     assert table(torch.tensor(1)).item() == pytest.approx(0.5 if how == "resets" else 0.4)
     assert ("keep their optimizer state" in capsys.readouterr().err) == (how == "inherits")
+
+
+def test_a_table_that_was_pickled_under_the_released_module_names_loads():
+    table, ids = windlass.torch.Embedding(9, 2), torch.arange(9)
+    # This protocol stores the names of modules as lines of text.
+    pickled = pickle.dumps(table, protocol=2)
+    released = pickled.replace(b"windlass._state.", b"windlass.").replace(b".torch._tables.", b".torch.")
+    assert released != pickled and torch.equal(pickle.loads(released)(ids), table(ids))
