@@ -16,6 +16,8 @@
 #   mutations      (--ci) breaks one rule of the cores at a time, which a test must notice
 #   clusters       (--ci) the Slurm, Kubernetes and tuning examples in network namespaces; with --all also Ray
 #   s3             (--all) checkpoints on a local S3 server
+#   pytorch        (--all) the contract tests on the oldest and newest supported versions of PyTorch
+#   upgrade        (--all) completes studies that a released version has begun
 #
 # A failing step does not stop the others. The run ends with the slowest tests, and the result and time of each step.
 # Everything is built and installed under target/, but not in target/release.
@@ -48,7 +50,7 @@ for argument in "$@"; do
         *) parts="$parts $argument" ;;
     esac
 done
-quick_parts="lint rust hunt python" ci_parts="mutations clusters" all_parts="s3"
+quick_parts="lint rust hunt python" ci_parts="mutations clusters" all_parts="s3 pytorch upgrade"
 contains() { [[ " $1 " == *" $2 "* ]]; }
 for part in $parts; do
     contains "$quick_parts $ci_parts $all_parts" "$part" || usage_error "unknown argument \`$part\`"
@@ -87,5 +89,7 @@ if selected lint; then lint_python_and_shell; fi
 if selected python; then python_tests; fi
 if selected clusters; then cluster_tests; fi
 if selected s3; then s3_tests; fi
+if selected pytorch; then pytorch_version_tests; fi
+if selected upgrade; then upgrade_tests; fi
 await low_priority_steps
 summarize

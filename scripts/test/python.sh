@@ -1,4 +1,4 @@
-# The `python` part of scripts/test.sh.
+# The parts `python`, `pytorch` and `upgrade` of scripts/test.sh.
 # shellcheck shell=bash
 
 # install_wheel ENVIRONMENT: packages the programs that are already built, and installs the wheel.
@@ -29,4 +29,48 @@ python_tests() {
     if "$all"; then arguments+=(--all); fi
     "$quick" || arguments+=(-m ci)
     step "python: pytest" run_pytest "${arguments[@]}"
+}
+
+# with_pytorch VERSION PYTEST_ARGUMENT...: runs the contract tests and these others. The environment takes several
+# gigabytes, so it is removed if they pass.
+with_pytorch() {
+    local environment="pytorch-$1"
+    create_venv "$environment"
+    pip_install "$environment" "torch==$1" --requirement tests/requirements.txt
+    install_wheel "$environment"
+    run_pytest "$environment" --ci tests/python/test_{torch_contract,steps,differential,overlap}.py "${@:2}"
+    rm -rf "${target:?}/$environment"
+}
+
+# The first and last versions are those in python/windlass/torch/_compat.py. The backend requires 2.7.
+pytorch_version_tests() {
+    local version
+    needs "pytorch: all versions" "$programs_step" || return 0
+    step "pytorch: 2.4.0" with_pytorch 2.4.0 -k 'not [ddp]'
+    for version in 2.7.0 2.16.0; do
+        step "pytorch: $version" with_pytorch "$version" tests/python/test_{backend,ddp_modes,embedding}.py
+    done
+}
+
+# upgrade_from COMMIT: installs that release and the current build side by side, and runs the release's study.sh.
+upgrade_from() {
+    local source="$target/$1/source" environment
+    for environment in "$1" upgraded; do
+        create_venv "$environment"
+        pip_install "$environment" --requirement tests/requirements.txt
+    done
+    install_wheel upgraded
+    mkdir -p "$source"
+    git archive "$1" | tar -x -C "$source"
+    (
+        cd "$source" || exit
+        # This profile of the release is the quickest to build.
+        cargo build --locked --profile simulation --target-dir target -p windlass -p windlass-python
+        WINDLASS_BIN="$source/target/simulation" install_wheel "$1"
+    )
+    bash "tests/released/$1/study.sh" "$target/$1/bin" "$target/upgraded/bin"
+}
+
+upgrade_tests() {
+    if needs "upgrade: from 6527de78" "$programs_step"; then step "upgrade: from 6527de78" upgrade_from 6527de78; fi
 }

@@ -101,3 +101,9 @@ def test_diloco_script_resumes_and_learns(scripts):
     summary, output = resume(scripts / "diloco", *SCRIPT)
     assert summary["steps"] == 60
     assert float(re.search(r"^accuracy (\S+)$", output, re.MULTILINE)[1]) > 0.9
+
+
+@needs("torch", "safetensors")
+def test_runs_with_categories_and_tables_resume_to_the_same_models_and_predictions(tmp_path):
+    output = run(["bash", RELEASED / "6527de78/scripts/check.sh"], tmp_path)
+    assert output.count("predictions agree") == 2

@@ -36,7 +36,7 @@ def test_the_recorded_loss_is_that_of_the_whole_step(workspace, way):
     summary = workspace.summary()
     assert (summary["train_loss"], summary["steps"], summary["examples"]) == (4, 5, 160)
     assert {event["loss"] for event in workspace.events("applied")} - {None} == {4}
-    assert {event["loss"] for event in workspace.events("curve")} - {None} == {4}
+    assert {event["loss"] for event in workspace.events("progress")} - {None} == {4}
 
 
 def play(events, counts_each_optimizer=True):

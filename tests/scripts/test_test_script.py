@@ -19,10 +19,11 @@ case "$call" in
     $FAIL) exit 1 ;;
     $HANG) : >"$CALLS.hanging" && exec sleep 600 ;;
     *"-m pytest"*) echo "$PYTEST_OUTPUT" ;;
+    "python3 -m venv"*) mkdir -p "$3/bin" && cp "$0" "$3/bin/python" ;;
     "cargo nextest"*) echo "$NEXTEST_OUTPUT" >&2 ;;
 esac
 """
-TOOLS = ["cargo", "cargo-nextest", "cc", "git", "ip", "unshare", "timeout", "apt-get", "python3"]
+TOOLS = ["cargo", "cargo-nextest", "cc", "git", "tar", "ip", "unshare", "timeout", "apt-get", "python3"]
 TOOLS += ["shellcheck", "chromium", "slurmctld", "munged"]
 INSTALLED = [f"python/bin/{name}" for name in ("python", "pip", "ruff", "lint-imports", "mypy")]
 INSTALLED += ["clusters/bin/python", "clusters/bin/pip", "debug/hunt"]
@@ -38,7 +39,7 @@ class Clone:
             shutil.copytree(ROOT / directory, root / directory)
         for path in [*(f"bin/{name}" for name in TOOLS), *(f"target/{name}" for name in INSTALLED)]:
             self.write(path, STAND_IN).chmod(0o755)
-        for path in ".ci/install-packages", "scripts/test-s3.sh":
+        for path in ".ci/install-packages", "scripts/test-s3.sh", "tests/released/6527de78/study.sh":
             self.write(path, STAND_IN)
 
     def write(self, name: str, text: str) -> Path:
@@ -88,7 +89,7 @@ def parts(names):
 
 QUICK = {"lint", "rust", "hunt", "python"}
 CI = QUICK | {"mutations", "clusters"}
-ALL = CI | {"s3"}
+ALL = CI | {"s3", "pytorch", "upgrade"}
 
 
 @pytest.mark.parametrize(("flags", "expected"), [([], QUICK), (["--ci"], CI), (["--all"], ALL)])

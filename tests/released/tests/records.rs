@@ -11,8 +11,9 @@ use windlass_common::records::{Decision, Evaluation, EventLine, Summary};
 /// The files with this name in the run directories of all releases.
 fn files(name: &str) -> Vec<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let runs =
-        ["efa2f69/runs", "09acf24/scripts"].into_iter().flat_map(|d| fs::read_dir(root.join(d)).unwrap());
+    let runs = ["efa2f69/runs", "09acf24/scripts", "6527de78/scripts"]
+        .into_iter()
+        .flat_map(|d| fs::read_dir(root.join(d)).unwrap());
     let files: Vec<_> = runs.map(|run| run.unwrap().path().join(name)).filter(|file| file.exists()).collect();
     assert!(!files.is_empty(), "no release has a file {name}");
     files
