@@ -9,10 +9,12 @@ pub fn stolen() -> Option<(u64, u64)> {
     Some((ticks.iter().take(8).sum(), *ticks.get(7)?))
 }
 
-/// The share of the machine's time that was stolen since an earlier reading.
-pub fn stolen_share(since: Option<(u64, u64)>) -> Option<f64> {
-    let ((total, stolen), (total_before, stolen_before)) = (stolen()?, since?);
-    Some((stolen - stolen_before) as f64 / (total - total_before).max(1) as f64)
+/// Prints the fraction of the CPU time that has been stolen since an earlier reading.
+pub fn print_steal_since(before: Option<(u64, u64)>) {
+    if let Some(((total, stolen), (total_before, stolen_before))) = stolen().zip(before) {
+        let fraction = (stolen - stolen_before) as f64 / (total - total_before).max(1) as f64;
+        println!("stolen time {:.1} %", fraction * 100.0);
+    }
 }
 
 /// The size of the largest cache of the first processor, in bytes. `None` if the system does not tell.

@@ -12,8 +12,10 @@ use serde_json::Value;
 use windlass_common::plan::Codecs;
 use windlass_common::wire::Codec;
 
+use crate::machine::{median, spread};
+
 /// Flags of `windlass train` with which only the result is evaluated.
-pub const UNEVALUATED: [&str; 2] = ["--evaluate-every", "1000000000"];
+pub const UNEVALUATED: &str = "--evaluate-every 1000000000";
 
 /// The program that trains, and on what.
 #[derive(Clone, Debug, Args)]
@@ -46,23 +48,18 @@ impl Trained {
 }
 
 impl Program {
-    /// Runs a whole training with these flags of `windlass train`.
+    /// Runs a whole training with the flags of `windlass train` in `line`, followed by `more`.
     ///
     /// # Errors
     /// If it cannot be started, fails, or leaves no summary.
-    pub fn train(&self, flags: &[&str]) -> anyhow::Result<Trained> {
+    pub fn train(&self, line: &str, more: &[&str]) -> anyhow::Result<Trained> {
         let beside = std::env::current_exe()?.with_file_name("windlass");
         let program = self.windlass.clone().unwrap_or(beside);
         let directory = tempfile::tempdir()?;
         let run = directory.path().join("run");
         let mut command = Command::new(&program);
-        command
-            .args(["train", "--quiet"])
-            .args(flags)
-            .arg("--data")
-            .arg(&self.data)
-            .arg("--run-dir")
-            .arg(&run);
+        command.args(["train", "--quiet"]).args(line.split_whitespace()).args(more);
+        command.arg("--data").arg(&self.data).arg("--run-dir").arg(&run);
         let status = command.stdout(Stdio::null()).status().with_context(|| {
             format!("could not start {}; build it with cargo build --release", program.display())
         })?;
@@ -73,6 +70,27 @@ impl Program {
         let checkpoints = events.iter().filter(|event| event["event"] == "checkpoint").count();
         Ok(Trained { summary, checkpoints })
     }
+}
+
+/// Prints the throughput of pairs of runs with and without a feature. `train` returns steps per second.
+///
+/// # Errors
+/// If `train` fails.
+pub fn compare_pairs(pairs: usize, mut train: impl FnMut(bool) -> anyhow::Result<f64>) -> anyhow::Result<()> {
+    let (mut with, mut without) = (Vec::new(), Vec::new());
+    for pair in 0..pairs {
+        // The second run finds a warmer machine, so the order alternates.
+        for has_feature in [pair % 2 == 0, pair % 2 == 1] {
+            if has_feature { &mut with } else { &mut without }.push(train(has_feature)?);
+        }
+        println!("pair {pair}: {:.0} steps/s with, {:.0} without", with[pair], without[pair]);
+    }
+    let ratios = Vec::from_iter(with.iter().zip(&without).map(|(with, without)| with / without));
+    println!("  steps/s with     {}", spread(&with));
+    println!("  steps/s without  {}", spread(&without));
+    println!("  with / without   {}", spread(&ratios));
+    println!("median ratio {:.3}", median(&ratios));
+    Ok(())
 }
 
 /// The codecs of pushes and of pulled values, as in `topk:1%/int8`.

@@ -61,19 +61,8 @@ fn main() -> anyhow::Result<()> {
 }
 
 fn train(flags: &Flags, codecs: &CodecPair, seed: u64) -> anyhow::Result<f64> {
-    let [passes, seed] = [flags.passes.to_string(), seed.to_string()];
-    let mut arguments = vec!["--mode", &flags.mode, "--servers", "1", "--workers", "2", "--batch", "64"];
-    arguments.extend([
-        "--model",
-        &flags.model,
-        "--schedule",
-        "cosine:0",
-        "--passes",
-        &passes,
-        "--seed",
-        &seed,
-    ]);
-    arguments.extend(UNEVALUATED);
-    arguments.extend(codecs.flags());
-    flags.program.train(&arguments)?.figure("test_accuracy")
+    let Flags { mode, model, passes, .. } = flags;
+    let cluster = format!("--mode {mode} --servers 1 --workers 2 --batch 64 {UNEVALUATED}");
+    let line = format!("{cluster} --model {model} --schedule cosine:0 --epochs {passes} --seed {seed}");
+    flags.program.train(&line, &codecs.flags())?.figure("test_accuracy")
 }

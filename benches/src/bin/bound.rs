@@ -11,7 +11,7 @@
 
 use anyhow::{Context, ensure};
 use clap::Parser;
-use windlass_benches::machine::{median, spread, stolen, stolen_share};
+use windlass_benches::machine::{median, print_steal_since, spread, stolen};
 use windlass_benches::setting::plan;
 use windlass_benches::training::{CodecPair, Program, UNEVALUATED};
 use windlass_limit::{Costs, measure, together, whole_wire_s};
@@ -107,20 +107,15 @@ fn main() -> anyhow::Result<()> {
         println!("  launch to step, s  {}", spread(&column(7)));
         ensure!(median(&column(0)) > 0.0, "no training ran");
     }
-    if let Some(share) = stolen_share(before) {
-        println!("stolen time {:.1} %", share * 100.0);
-    }
+    print_steal_since(before);
     Ok(())
 }
 
 /// Steps per second of a whole training, and the seconds from its launch to its first step.
 fn train(flags: &Flags, codecs: &CodecPair) -> anyhow::Result<(f64, f64)> {
-    let [batch, workers, passes] =
-        [flags.batch.to_string(), flags.workers.to_string(), flags.passes.to_string()];
-    let mut arguments = vec!["--mode", "async", "--servers", "1", "--model", &flags.model];
-    arguments.extend(["--batch", &batch, "--workers", &workers, "--passes", &passes]);
-    arguments.extend(UNEVALUATED);
-    arguments.extend(codecs.flags());
-    let trained = flags.program.train(&arguments)?;
+    let Flags { model, batch, workers, passes, .. } = flags;
+    let cluster = format!("--mode async --servers 1 --workers {workers}");
+    let line = format!("{cluster} --model {model} --batch {batch} --epochs {passes} {UNEVALUATED}");
+    let trained = flags.program.train(&line, &codecs.flags())?;
     Ok((trained.figure("steps_per_s")?, trained.figure("launch_to_first_step_s")?))
 }

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use anyhow::ensure;
 use clap::Parser;
-use windlass_benches::machine::{median, spread, stolen, stolen_share};
-use windlass_benches::training::{Program, Trained, UNEVALUATED};
+use windlass_benches::machine::{print_steal_since, spread, stolen};
+use windlass_benches::training::{Program, UNEVALUATED, compare_pairs};
 
 /// Measures async training with one server, with checkpoints and without, in turn.
 #[derive(Debug, Parser)]
@@ -36,57 +36,22 @@ struct Flags {
 }
 
 fn main() -> anyhow::Result<()> {
-    let flags = Flags::parse();
-    let before = stolen();
-    let (mut with, mut without, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
-    let mut apart = Vec::new();
-    for pair in 0..flags.pairs {
-        // The second training finds a warmer machine, so the order alternates.
-        let (kept, none) = if pair % 2 == 0 {
-            let kept = train(&flags, &flags.every)?;
-            (kept, train(&flags, "never")?)
-        } else {
-            let none = train(&flags, "never")?;
-            (train(&flags, &flags.every)?, none)
-        };
-        ensure!(kept.checkpoints > 0, "no checkpoint was kept");
-        ensure!(none.checkpoints == 0, "a training that was to keep no checkpoint has kept one");
-        let [kept_per_s, none_per_s] = [kept.figure("steps_per_s")?, none.figure("steps_per_s")?];
-        let ratio = kept_per_s / none_per_s;
-        println!(
-            "pair {pair}: {:.0} steps/s with {} checkpoints, {:.0} without, ratio {ratio:.3}",
-            kept_per_s, kept.checkpoints, none_per_s
-        );
-        apart.push(kept.figure("steps")? / kept.checkpoints as f64);
-        with.push(kept_per_s);
-        without.push(none_per_s);
-        ratios.push(ratio);
-    }
-    println!(
-        "\n{} with {}, async, 1 server, {} workers, a checkpoint every {}",
-        flags.model, flags.optimizer, flags.workers, flags.every
-    );
-    println!("  steps/s with checkpoints  {}", spread(&with));
-    println!("  steps/s without           {}", spread(&without));
-    println!("  with / without            {}", spread(&ratios));
-    println!("  steps per checkpoint kept {}", spread(&apart));
-    if let Some(share) = stolen_share(before) {
-        println!("  stolen time               {:.1} %", share * 100.0);
-    }
-    println!("median ratio {:.3}", median(&ratios));
+    let Flags { model, optimizer, every, workers, passes, pairs, checkpoints, program } = Flags::parse();
+    let cluster = format!("--mode async --servers 1 --workers {workers}");
+    let line = format!("{cluster} --model {model} --optimizer {optimizer} --epochs {passes}");
+    println!("a checkpoint every {every}: {line}");
+    let (before, mut intervals) = (stolen(), Vec::new());
+    compare_pairs(pairs, |saves| {
+        let directory = checkpoints.as_ref().map(tempfile::tempdir_in).transpose()?;
+        let location = directory.as_ref().map(|dir| format!("--checkpoints={}", dir.path().display()));
+        let line =
+            format!("{line} {UNEVALUATED} --checkpoint-every {}", if saves { &every } else { "never" });
+        let trained = program.train(&line, location.as_deref().as_slice())?;
+        ensure!((trained.checkpoints > 0) == saves, "`{line}` saved {} checkpoints", trained.checkpoints);
+        intervals.extend(saves.then_some(trained.figure("steps")? / trained.checkpoints as f64));
+        trained.figure("steps_per_s")
+    })?;
+    println!("steps per checkpoint {}", spread(&intervals));
+    print_steal_since(before);
     Ok(())
-}
-
-fn train(flags: &Flags, every: &str) -> anyhow::Result<Trained> {
-    let (workers, passes) = (flags.workers.to_string(), flags.passes.to_string());
-    let mut arguments = vec!["--mode", "async", "--servers", "1", "--checkpoint-every", every];
-    arguments.extend(["--model", &flags.model, "--optimizer", &flags.optimizer]);
-    arguments.extend(["--workers", &workers, "--passes", &passes]);
-    let elsewhere = flags.checkpoints.as_ref().map(tempfile::tempdir_in).transpose()?;
-    let elsewhere = elsewhere.as_ref().map(|folder| folder.path().display().to_string());
-    if let Some(elsewhere) = &elsewhere {
-        arguments.extend(["--checkpoints", elsewhere]);
-    }
-    arguments.extend(UNEVALUATED);
-    flags.program.train(&arguments)
 }

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, ensure};
 use clap::Parser;
-use windlass_benches::machine::{median, spread, stolen, stolen_share};
+use windlass_benches::machine::{median, print_steal_since, spread, stolen};
 use windlass_benches::training::{CodecPair, Program, Trained};
 
 /// Measures the time to an accuracy over emulated links, for pairs of codecs. The first pair is what others
@@ -89,21 +89,16 @@ fn main() -> anyhow::Result<()> {
             spread(&ratios)
         );
     }
-    if let Some(share) = stolen_share(before) {
-        println!("stolen time {:.1} %", share * 100.0);
-    }
+    print_steal_since(before);
     Ok(())
 }
 
 fn train(flags: &Flags, codecs: &CodecPair, seed: u64) -> anyhow::Result<Row> {
-    let texts =
-        [flags.workers.to_string(), flags.passes.to_string(), flags.rate.to_string(), seed.to_string()];
-    let [workers, passes, rate, seed] = &texts;
-    let mut arguments = vec!["--mode", "async", "--servers", "1", "--batch", "64", "--model", &flags.model];
-    arguments.extend(["--workers", workers, "--passes", passes, "--rate", rate, "--seed", seed]);
-    arguments.extend(["--link-rate", &flags.link_rate, "--evaluate-every", EVALUATE_EVERY]);
-    arguments.extend(codecs.flags());
-    let trained = flags.program.train(&arguments)?;
+    let Flags { model, workers, passes, rate, link_rate, .. } = flags;
+    let cluster = format!("--mode async --servers 1 --workers {workers} --link-rate {link_rate}");
+    let line = format!("{cluster} --model {model} --batch 64 --epochs {passes} --lr {rate} --seed {seed}");
+    let trained =
+        flags.program.train(&format!("{line} --evaluate-every {EVALUATE_EVERY}"), &codecs.flags())?;
     let pushes = trained.figure("pushes")?;
     let bytes = [trained.figure("wire_bytes_up")? / pushes, trained.figure("wire_bytes_down")? / pushes];
     let accuracy = trained.figure("test_accuracy")?;

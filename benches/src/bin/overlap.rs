@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use anyhow::{Context, ensure};
 use clap::Parser;
-use windlass_benches::machine::{median, spread, stolen, stolen_share};
+use windlass_benches::machine::{median, print_steal_since, spread, stolen};
 use windlass_benches::training::{Program, UNEVALUATED};
 use windlass_common::layout::Layout;
 use windlass_worker::models::{Batch, Model, Passes, by_name};
@@ -160,23 +160,17 @@ fn main() -> anyhow::Result<()> {
         "model workers  with                        without                     computing  communication               arithmetic  hidden                  at most"
     );
     table.iter().for_each(|row| println!("{row}"));
-    if let Some(share) = stolen_share(before) {
-        println!("stolen time {:.1} %", share * 100.0);
-    }
+    print_steal_since(before);
     Ok(())
 }
 
 fn step(flags: &Flags, model: &str, step_ms: f64, workers: u64, overlap: bool) -> anyhow::Result<Step> {
     // Each worker makes this many steps. The first one, for which the values come whole, is one of them.
     let passes = (flags.steps * flags.batch * workers) as f64 / EXAMPLES;
-    let texts = [workers.to_string(), passes.to_string(), flags.batch.to_string()];
-    let [workers_text, passes, batch] = &texts;
-    let (step_time, rate) = (format!("const:{step_ms}ms"), format!("{}mbit", flags.link_mbit));
-    let mut arguments = vec!["--mode", "sync", "--servers", "1", "--model", model, "--workers", workers_text];
-    arguments.extend(["--passes", passes, "--batch", batch, "--step-time", &step_time, "--link-rate", &rate]);
-    arguments.extend(UNEVALUATED);
-    arguments.extend((!overlap).then_some("--no-overlap"));
-    let trained = flags.program.train(&arguments)?;
+    let cluster = format!("--mode sync --servers 1 --workers {workers} --step-time const:{step_ms}ms");
+    let line = format!("{cluster} --model {model} --epochs {passes} {UNEVALUATED}");
+    let line = format!("{line} --batch {} --link-rate {}mbit", flags.batch, flags.link_mbit);
+    let trained = flags.program.train(&line, if overlap { &[] } else { &["--no-overlap"] })?;
     let steps = trained.figure("steps")?;
     let whole = trained.figure("training_s")? * 1e3 / (steps - 1.0).max(1.0);
     Ok(Step { whole, computing: step_ms })

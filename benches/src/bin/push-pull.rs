@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Parser;
-use windlass_benches::machine::{median, spread, stolen, stolen_share};
+use windlass_benches::machine::{median, print_steal_since, spread, stolen};
 use windlass_benches::setting::{Identities, fill, plan, serve};
 use windlass_limit::bare::{self, Payload, Took};
 use windlass_worker::client::{BlockingClient, JoinOptions, Patience};
@@ -55,9 +55,7 @@ fn main() -> anyhow::Result<()> {
         println!("  windlass / bare, exchanges  {}", spread(&ratios));
         let wall: Vec<f64> = ours.iter().map(|t| t.wall.as_secs_f64()).collect();
         println!("  seconds per measurement     {:.1}", median(&wall));
-        if let Some(share) = stolen_share(before) {
-            println!("  stolen processor time       {:.1} %", share * 100.0);
-        }
+        print_steal_since(before);
     }
     Ok(())
 }

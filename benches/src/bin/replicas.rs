@@ -1,8 +1,8 @@
 //! Compares a training whose shards have standbys with the same one without.
 
 use clap::Parser;
-use windlass_benches::machine::{median, spread, stolen, stolen_share};
-use windlass_benches::training::{Program, UNEVALUATED};
+use windlass_benches::machine::{print_steal_since, stolen};
+use windlass_benches::training::{Program, UNEVALUATED, compare_pairs};
 
 /// Measures sync with 4 workers and async with 2, on two servers, with standbys and without, in turn.
 #[derive(Debug, Parser)]
@@ -24,54 +24,17 @@ struct Flags {
 }
 
 fn main() -> anyhow::Result<()> {
-    let flags = Flags::parse();
+    let Flags { model, passes, pairs, push_codec, program } = Flags::parse();
     let before = stolen();
-    for (mode, workers) in [("sync", "4"), ("async", "2")] {
-        let (mut with, mut without, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
-        for pair in 0..flags.pairs {
-            // The second training finds a warmer machine, so the order alternates.
-            let order = if pair % 2 == 0 { ["1", "0"] } else { ["0", "1"] };
-            let mut rates = [0.0; 2];
-            for replicas in order {
-                rates[usize::from(replicas == "1")] = train(&flags, mode, workers, replicas)?;
-            }
-            let [none, both] = rates;
-            println!(
-                "{mode}, pair {pair}: {both:.0} steps/s with standbys, {none:.0} without, ratio {:.3}",
-                both / none
-            );
-            with.push(both);
-            without.push(none);
-            ratios.push(both / none);
-        }
-        let Flags { model, push_codec, .. } = &flags;
-        println!("\n{model}, {mode}, batch 64, pushes in {push_codec}, 2 servers, {workers} workers");
-        println!("  steps/s with standbys  {}", spread(&with));
-        println!("  steps/s without        {}", spread(&without));
-        println!("  with / without         {}", spread(&ratios));
-        println!("median ratio {:.3}\n", median(&ratios));
+    for (mode, workers) in [("sync", 4), ("async", 2)] {
+        let cluster = format!("--mode {mode} --servers 2 --workers {workers} --push-codec {push_codec}");
+        let line = format!("{cluster} --model {model} --batch 64 --epochs {passes} --checkpoint-every never");
+        println!("standbys: {line}");
+        compare_pairs(pairs, |has_standbys| {
+            let line = format!("{line} {UNEVALUATED} --replicas {}", u8::from(has_standbys));
+            program.train(&line, &[])?.figure("steps_per_s")
+        })?;
     }
-    if let Some(share) = stolen_share(before) {
-        println!("stolen time {:.1} %", share * 100.0);
-    }
+    print_steal_since(before);
     Ok(())
-}
-
-fn train(flags: &Flags, mode: &str, workers: &str, replicas: &str) -> anyhow::Result<f64> {
-    let passes = flags.passes.to_string();
-    let mut arguments = vec!["--mode", mode, "--model", &flags.model, "--servers", "2", "--workers", workers];
-    arguments.extend([
-        "--batch",
-        "64",
-        "--passes",
-        &passes,
-        "--checkpoint-every",
-        "never",
-        "--replicas",
-        replicas,
-        "--push-codec",
-        &flags.push_codec,
-    ]);
-    arguments.extend(UNEVALUATED);
-    flags.program.train(&arguments)?.figure("steps_per_s")
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use clap::Parser;
 use multiversion::multiversion;
-use windlass_benches::machine::{last_cache_bytes, median, spread, stolen, stolen_share};
+use windlass_benches::machine::{last_cache_bytes, median, print_steal_since, spread, stolen};
 use windlass_benches::setting::plan;
 use windlass_common::ids::ShardId;
 use windlass_common::kernels::reduce::Contribution;
@@ -221,8 +221,6 @@ fn main() -> anyhow::Result<()> {
         let round = |_| small.run(case, None, flags.millis / 4);
         println!("  {:22} GB/s {}", case.name(), spread(&(0..flags.rounds).map(round).collect::<Vec<f64>>()));
     }
-    if let Some(share) = stolen_share(before) {
-        println!("\nstolen time {:.1} %", share * 100.0);
-    }
+    print_steal_since(before);
     Ok(())
 }

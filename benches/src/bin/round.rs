@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 use clap::Parser;
-use windlass_benches::machine::{median, spread, stolen, stolen_share};
+use windlass_benches::machine::{median, print_steal_since, spread, stolen};
 use windlass_benches::training::Program;
 use windlass_common::ids::ClientId;
 use windlass_common::layout::Layout;
@@ -72,9 +72,7 @@ fn main() -> anyhow::Result<()> {
     println!("  round with evaluation, ms  {}", spread(&column(0)));
     println!("  bare computation, ms       {}", spread(&column(1)));
     println!("  bare share of the round, % {}", spread(&column(2)));
-    if let Some(share) = stolen_share(before) {
-        println!("  stolen time                {:.1} %", share * 100.0);
-    }
+    print_steal_since(before);
     ensure!(median(&column(0)) > 0.0, "no training ran");
     Ok(())
 }
@@ -113,12 +111,10 @@ fn bare(flags: &Flags, cores: usize) -> anyhow::Result<(f64, f64)> {
 
 /// Seconds of a round of a whole training, from the first step to the last.
 fn train(flags: &Flags) -> anyhow::Result<f64> {
-    let [clients, workers, servers, rounds] =
-        [flags.clients, flags.workers, flags.servers, flags.rounds].map(|n| n.to_string());
-    let mut arguments = vec!["--mode", "fedavg", "--fraction", "0.1", "--local-passes", "1", "--batch", "10"];
-    arguments.extend(["--model", &flags.model, "--clients", &clients, "--rounds", &rounds]);
-    arguments.extend(["--workers", &workers, "--servers", &servers]);
-    let trained = flags.program.train(&arguments)?;
+    let Flags { model, clients, workers, servers, rounds, .. } = flags;
+    let cluster = format!("--mode fedavg --workers {workers} --servers {servers} --clients {clients}");
+    let line = format!("{cluster} --fraction 0.1 --local-epochs 1 --batch 10 --rounds {rounds}");
+    let trained = flags.program.train(&line, &["--model", model])?;
     let seconds = trained.figure("training_s")?;
     let evaluated = trained.summary["evaluations"].as_array().map_or(0, Vec::len);
     ensure!(evaluated >= flags.rounds as usize, "only {evaluated} of {} rounds were evaluated", flags.rounds);

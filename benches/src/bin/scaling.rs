@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use anyhow::{Context, ensure};
 use clap::Parser;
-use windlass_benches::machine::{spread, stolen, stolen_share};
+use windlass_benches::machine::{print_steal_since, spread, stolen};
 use windlass_benches::training::{Program, UNEVALUATED};
 
 /// Measures whole trainings in each mode with each number of workers and servers. In each round each of them
@@ -105,22 +105,18 @@ fn main() -> anyhow::Result<()> {
     for Cell { rule, workers, servers, steps_per_s, pushes_per_s } in &cells {
         println!("| {rule} | {servers} | {workers} | {} | {} |", spread(steps_per_s), spread(pushes_per_s));
     }
-    if let Some(share) = stolen_share(before) {
-        println!("stolen time {:.1} %", share * 100.0);
-    }
+    print_steal_since(before);
     Ok(())
 }
 
 fn train(flags: &Flags, cell: &mut Cell<'_>) -> anyhow::Result<()> {
-    let [workers, servers, passes] =
-        [cell.workers.to_string(), cell.servers.to_string(), flags.passes.to_string()];
-    let mut arguments = vec!["--mode", &cell.rule.mode, "--model", &flags.model, "--batch", "64"];
-    arguments.extend(["--workers", &workers, "--servers", &servers, "--passes", &passes]);
-    arguments.extend(["--checkpoint-every", "never"]);
-    arguments.extend(cell.rule.staleness.iter().flat_map(|bound| ["--staleness", bound]));
-    arguments.extend(UNEVALUATED);
-    arguments.extend(flags.more.iter().map(String::as_str));
-    let trained = flags.program.train(&arguments)?;
+    let (Flags { model, passes, .. }, Rule { mode, staleness }) = (flags, cell.rule);
+    let cluster =
+        format!("--mode {mode} --workers {} --servers {} {UNEVALUATED}", cell.workers, cell.servers);
+    let line = format!("{cluster} --model {model} --batch 64 --epochs {passes} --checkpoint-every never");
+    let bound = staleness.iter().flat_map(|bound| ["--staleness", bound]);
+    let more = Vec::from_iter(bound.chain(flags.more.iter().map(String::as_str)));
+    let trained = flags.program.train(&line, &more)?;
     cell.steps_per_s.push(trained.figure("steps_per_s")?);
     cell.pushes_per_s.push(trained.figure("pushes_per_s")?);
     Ok(())

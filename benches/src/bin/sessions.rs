@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use clap::{Parser, value_parser};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
-use windlass_benches::machine::{spread, stolen, stolen_share};
+use windlass_benches::machine::{print_steal_since, spread, stolen};
 use windlass_benches::server::{Memory, Server};
 use windlass_benches::setting::{Identities, fill, plan};
 use windlass_common::kernels::floats::Floats;
@@ -108,9 +108,7 @@ fn main() -> anyhow::Result<()> {
         println!("    fastest / mean        {}", of(|s| s.most));
         println!("    packets lost, %       {}\n", of(|s| s.lost * 100.0));
     }
-    if let Some(share) = stolen_share(before) {
-        println!("stolen time {:.1} %", share * 100.0);
-    }
+    print_steal_since(before);
     Ok(())
 }
 

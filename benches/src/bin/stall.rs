@@ -8,7 +8,7 @@
 use std::hint::black_box;
 use std::time::Instant;
 
-use windlass_benches::machine::{median, spread, stolen, stolen_share};
+use windlass_benches::machine::{median, print_steal_since, spread, stolen};
 use windlass_benches::setting::plan;
 use windlass_common::ids::ShardId;
 use windlass_common::kernels::reduce::Contribution;
@@ -111,9 +111,7 @@ fn main() -> anyhow::Result<()> {
     print("the first checkpoint of a run that keeps them", &first);
     print("a later one", &later);
     print("the first of a run that sets no memory aside", &fresh);
-    if let Some(share) = stolen_share(before) {
-        println!("stolen time {:.1} %", share * 100.0);
-    }
+    print_steal_since(before);
     let worst = median(&later.iter().chain(&first).map(|r| r.stall / r.copy).collect::<Vec<f64>>());
     println!("\nmedian {worst:.2} times a copy of the state");
     Ok(())

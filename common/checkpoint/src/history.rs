@@ -198,14 +198,6 @@ impl Pruner {
     }
 }
 
-/// Removes old checkpoints as [`Pruner::prune`] does, and reads those that stay.
-///
-/// # Errors
-/// Those of [`Pruner::prune`].
-pub fn prune(store: &Arc<dyn Store>, keep: usize, running: Option<u64>) -> Result<Vec<u64>, StoreError> {
-    Pruner::default().prune(store, keep, running)
-}
-
 /// The files of each checkpoint's folder. Files with other names are ignored.
 fn folders(store: &dyn Store) -> Result<BTreeMap<u64, BTreeSet<String>>, StoreError> {
     let mut folders: BTreeMap<u64, BTreeSet<String>> = BTreeMap::new();

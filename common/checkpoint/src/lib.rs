@@ -41,7 +41,7 @@ pub use directory::{create_directory, sync_parent};
 pub use error::{Damage, StoreError};
 pub use export::{ExportError, export};
 pub use header::{Header, HeaderError};
-pub use history::{Contents, Listed, Pruner, Skipped, Summary, list, newest, prune};
+pub use history::{Contents, Listed, Pruner, Skipped, Summary, list, newest};
 pub use local::{LocalStore, file_digest, write_file};
 pub use manifest::{Manifest, write_manifest};
 pub use model_writer::{ModelWriter, NAMES, write_model};

@@ -38,11 +38,6 @@ pub(crate) enum Handshake {
 }
 
 impl Incoming {
-    /// The address that it comes from. Nothing about the peer has been verified yet.
-    pub fn remote_address(&self) -> SocketAddr {
-        self.address
-    }
-
     /// Serves the connection in a task of its own, on the runtime that drives its socket.
     pub fn spawn<F>(self, serve: impl FnOnce(Self) -> F) -> JoinHandle<F::Output>
     where

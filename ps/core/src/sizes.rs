@@ -49,7 +49,7 @@ impl Cluster {
         let shard = |id| Shard::new(plan, RUN, Lineage(0), ShardId(id)).unwrap();
         let workers = plan.cluster.workers;
         let mut cluster = Self {
-            coordinator: Coordinator::new(plan.clone(), RUN, Time(0)),
+            coordinator: Coordinator::new(plan.clone(), Time(0)),
             shards: (0..plan.cluster.shards()).map(shard).collect(),
             to_coordinator: VecDeque::new(),
             to_shards: VecDeque::new(),

@@ -86,9 +86,9 @@ pub(crate) fn spawn(
             // Shards are about to be told which records the log holds, and a restarted coordinator counts by
             // it.
             log.sync();
-            Coordinator::restored(plan.clone(), run, lineage, restore, now)
+            Coordinator::restored(plan.clone(), lineage, restore, now)
         }
-        None => Coordinator::new(plan.clone(), run, now),
+        None => Coordinator::new(plan.clone(), now),
     };
     let Counted { mut tally, logged } = counted;
     tally.open_again();

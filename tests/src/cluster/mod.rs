@@ -136,7 +136,7 @@ impl<'a> Cluster<'a> {
             deaths: 0,
             losses: 0,
             links: Links::new(config.seed, config.pace),
-            coordinator: Coordinator::new(plan.clone(), run, Time(1_000_000_000)),
+            coordinator: Coordinator::new(plan.clone(), Time(1_000_000_000)),
             histories: vec![History::default(); shards.len()],
             unreported: vec![Vec::new(); shards.len()],
             shards,

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use windlass_common::ids::{
-    ClientId, Examples, Incarnation, Lineage, MembershipVersion, RunId, Sequence, ServerId, ShardId, Step,
-    Version, WorkerId,
+    ClientId, Examples, Incarnation, Lineage, MembershipVersion, Sequence, ServerId, ShardId, Step, Version,
+    WorkerId,
 };
 use windlass_common::wire::{
     Body, Entry, Order, Outcome, Question, Record, Report, Resume, ShardReport, Task, Traffic, Validation,
@@ -66,12 +66,11 @@ impl Played {
             }
             None => None,
         };
-        let run = RunId(0xa);
         Ok(Self {
             shards: plan.cluster.shards(),
             coordinator: match restore {
-                Some(restore) => Coordinator::restored(plan, run, Lineage(1), restore, now),
-                None => Coordinator::new(plan, run, now),
+                Some(restore) => Coordinator::restored(plan, Lineage(1), restore, now),
+                None => Coordinator::new(plan, now),
             },
             now,
             sessions: Vec::new(),

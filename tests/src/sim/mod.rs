@@ -246,7 +246,7 @@ impl<'a> World<'a> {
             processes,
             seats: (0..config.workers_max()).map(|_| Seat::new(config.launcher.restarts)).collect(),
             shard_servers: vec![shard_server; config.servers as usize],
-            coordinator: Coordinator::new(plan.clone(), run, began),
+            coordinator: Coordinator::new(plan.clone(), began),
             lineage: Lineage(0),
             is_restoring: false,
             writes_until: 0,

@@ -249,7 +249,7 @@ impl World<'_> {
         let shards = 0..self.config.shards();
         self.locals = shards.map(ShardId).map(|shard| self.net.stream(Kind::Local(shard), None)).collect();
         let now = self.local(FIRST);
-        self.coordinator = Coordinator::restored(self.plan.clone(), self.run, lineage, restore, now);
+        self.coordinator = Coordinator::restored(self.plan.clone(), lineage, restore, now);
         let images = base.map(|(_, _, images)| images);
         match self.has_replicas() {
             true => self.first_images = images,

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use windlass_checkpoint::{LocalStore, Store, StoreError, newest, open, prune};
+use windlass_checkpoint::{LocalStore, Pruner, Store, StoreError, newest, open};
 
 use crate::faults::FaultyStore;
 use crate::support::{assert_holds, small, write};
@@ -96,7 +96,7 @@ fn checkpoints(store: &Arc<dyn Store>) {
         assert_eq!((found.manifest().number, skipped), (number, vec![]));
         assert_holds(&found, &small());
     }
-    assert_eq!(prune(store, 2, None).unwrap(), [1]);
+    assert_eq!(Pruner::default().prune(store, 2, None).unwrap(), [1]);
     assert_eq!(newest(store).unwrap().0.unwrap().manifest().number, 3);
     for file in store.list().unwrap() {
         store.delete(&file).unwrap();
@@ -191,7 +191,7 @@ fn what_writers_that_died_have_left_is_not_listed_and_is_swept() {
     }
     fs::write(folder.path().join("notes.txt"), "of somebody").unwrap();
     assert_eq!(store.list().unwrap().len(), 3);
-    assert_eq!(prune(&store, 1, Some(3)).unwrap(), [0_u64; 0]);
+    assert_eq!(Pruner::default().prune(&store, 1, Some(3)).unwrap(), [0_u64; 0]);
     assert_eq!([1, 2, 3].map(|number| left(number).exists()), [false, false, true]);
     assert!(!left(2).parent().unwrap().exists(), "an empty folder is left");
     assert!(folder.path().join("notes.txt").exists());

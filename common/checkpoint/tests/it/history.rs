@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use windlass_checkpoint::{
-    Contents, Damage, Pruner, Skipped, Store, Summary, list, manifest_file, newest, prune, shard_file,
+    Contents, Damage, Pruner, Skipped, Store, Summary, list, manifest_file, newest, shard_file,
 };
 
 use crate::faults::FaultyStore;
@@ -84,7 +84,7 @@ fn only_sound_ones_count_as_kept() {
         store.tamper(&shard_file(2, 0), |bytes| bytes[280] ^= 1);
         store.tamper(&shard_file(6, 0), |bytes| bytes[280] ^= 1);
         let shared: Arc<dyn Store> = store.clone();
-        let gone = prune(&shared, keep, running).unwrap();
+        let gone = Pruner::default().prune(&shared, keep, running).unwrap();
         let left = numbers(&store);
         assert!([&gone[..], &left].concat().len() == 6, "{gone:?} {left:?}");
         (gone, left)

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use windlass_checkpoint::{
-    Checkpoint, Contents, Damage, Kind, Store, StoreError, folder, list, manifest_file, newest, prune,
+    Checkpoint, Contents, Damage, Kind, Pruner, Store, StoreError, folder, list, manifest_file, newest,
 };
 use windlass_common::rng::{Purpose, Rng};
 
@@ -227,14 +227,14 @@ fn a_pruning_that_fails_anywhere_leaves_none_half_there() {
     for fails_at in 0..8 {
         let store = holding(1..=4, &cuts());
         let shared: Arc<dyn Store> = Watched::failing(store.clone(), Fault::ReadOnly, fails_at);
-        assert!(prune(&shared, 2, None).is_err(), "{fails_at}");
+        assert!(Pruner::default().prune(&shared, 2, None).is_err(), "{fails_at}");
         for listed in list(&*store).unwrap() {
             assert!(!matches!(listed.contents, Contents::Damaged(_)), "{listed:?}");
         }
         assert_eq!(found(&store).0.unwrap().manifest().number, 4);
         // The next one ends it.
         let shared: Arc<dyn Store> = store.clone();
-        prune(&shared, 2, None).unwrap();
+        Pruner::default().prune(&shared, 2, None).unwrap();
         let numbers: Vec<u64> = list(&*store).unwrap().into_iter().map(|listed| listed.number).collect();
         assert_eq!(numbers, [3, 4]);
     }
@@ -248,11 +248,11 @@ fn a_pruning_that_a_crash_undoes_in_part_hides_no_checkpoint() {
         (1..=4).for_each(|number| write(&*store, number, &cuts()).unwrap());
         store.set_rate(Fault::LostSync, 700);
         let shared: Arc<dyn Store> = store.clone();
-        assert_eq!(prune(&shared, 1, None).unwrap(), [1, 2, 3]);
+        assert_eq!(Pruner::default().prune(&shared, 1, None).unwrap(), [1, 2, 3]);
         store.crash();
         assert_eq!(assert_right(&store, &whole, seed), Some(4));
         store.heal();
-        prune(&shared, 1, None).unwrap();
+        Pruner::default().prune(&shared, 1, None).unwrap();
         assert!(store.files().keys().all(|file| file.starts_with(&folder(4))), "seed {seed}");
     }
 }

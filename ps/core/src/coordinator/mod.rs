@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use windlass_common::cohort::ClientAssignment;
 use windlass_common::exit::FailureKind;
 use windlass_common::ids::{
-    ClientId, Incarnation, Lineage, MembershipVersion, RunId, ServerId, ShardId, Stage, Step, WorkerId,
+    ClientId, Incarnation, Lineage, MembershipVersion, ServerId, ShardId, Stage, Step, WorkerId,
 };
 use windlass_common::plan::{Mode, Plan};
 use windlass_common::wire::{Body, Entry, Order, Phase, Report, Resume, Stop, Welcome, WorkerReport};
@@ -76,7 +76,6 @@ pub const NOT_YET_NOTICE_S: u64 = 2;
 #[derive(Debug)]
 pub struct Coordinator {
     plan: Plan,
-    run: RunId,
     lineage: Lineage,
     /// The state to resume from, or `None` for a new run.
     restore: Option<Restore>,
@@ -208,17 +207,17 @@ impl Restore {
 
 impl Coordinator {
     /// Makes a coordinator that waits for the planned servers and workers.
-    pub fn new(plan: Plan, run: RunId, now: Time) -> Self {
-        Self::in_lineage(plan, run, Lineage(0), None, now)
+    pub fn new(plan: Plan, now: Time) -> Self {
+        Self::in_lineage(plan, Lineage(0), None, now)
     }
 
     /// Makes a coordinator that waits for the planned servers and workers, and then goes on with a run in a
     /// new lineage.
-    pub fn restored(plan: Plan, run: RunId, lineage: Lineage, restore: Restore, now: Time) -> Self {
-        Self::in_lineage(plan, run, lineage, Some(restore), now)
+    pub fn restored(plan: Plan, lineage: Lineage, restore: Restore, now: Time) -> Self {
+        Self::in_lineage(plan, lineage, Some(restore), now)
     }
 
-    fn in_lineage(plan: Plan, run: RunId, lineage: Lineage, restore: Option<Restore>, now: Time) -> Self {
+    fn in_lineage(plan: Plan, lineage: Lineage, restore: Option<Restore>, now: Time) -> Self {
         let mut state = restore.as_ref().map(|r| r.state.clone()).unwrap_or_default();
         // A study that has ended continues if it has been given more rounds.
         state.concluded &= plan.study_rounds() <= state.study_rounds;
@@ -233,7 +232,6 @@ impl Coordinator {
         };
         let checkpoints = Checkpoints::new(&plan, lineage, restore.as_ref(), now);
         Self {
-            run,
             lineage,
             phase: Phase::Gathering,
             membership: state.membership,
@@ -265,11 +263,6 @@ impl Coordinator {
             unwritten_log: String::new(),
             plan,
         }
-    }
-
-    /// The run.
-    pub fn run(&self) -> RunId {
-        self.run
     }
 
     /// How often the run has been restored.

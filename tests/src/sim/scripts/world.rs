@@ -98,7 +98,7 @@ impl<'a> World<'a> {
             now: 0,
             queue: Queue::new(),
             channels: BTreeMap::new(),
-            coordinator: Coordinator::new(plan.clone(), RUN, Time(0)),
+            coordinator: Coordinator::new(plan.clone(), Time(0)),
             shards: Vec::new(),
             cuts: SliceMap::new(
                 &plan.layout().expect("it is checked"),
@@ -212,7 +212,7 @@ impl<'a> World<'a> {
             self.count("script restarts in the middle");
         }
         let (plan, lineage) = (self.config.plan.clone(), Lineage(self.coordinator.lineage().0 + 1));
-        self.coordinator = Coordinator::restored(plan, RUN, lineage, restore, Time(self.now));
+        self.coordinator = Coordinator::restored(plan, lineage, restore, Time(self.now));
         self.results.clear();
         self.begin_lineage();
         // The launcher reports the ends of the old processes when the new ones may already be training.

@@ -55,8 +55,8 @@ impl World<'_> {
         self.server = Some(Server {
             shards: shards.collect(),
             coordinator: match lineage {
-                Lineage(0) => Coordinator::new(plan.clone(), RUN, now),
-                _ => Coordinator::restored(plan.clone(), RUN, lineage, restore, now),
+                Lineage(0) => Coordinator::new(plan.clone(), now),
+                _ => Coordinator::restored(plan.clone(), lineage, restore, now),
             },
             images: BTreeMap::new(),
             cut_at: None,

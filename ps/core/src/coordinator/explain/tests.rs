@@ -1,6 +1,6 @@
 //! Brings a coordinator into each situation and reads what it says.
 
-use windlass_common::ids::{ClientId, Incarnation, RunId, Sequence, ShardId, Step, Version};
+use windlass_common::ids::{ClientId, Incarnation, Sequence, ShardId, Step, Version};
 use windlass_common::plan::{Clients, Fedavg, Hosting, LocalWork, Mode, Plan, Sampler, Weights};
 use windlass_common::wire::{Entry, Order, Report, Resume, ShardReport, Wait, WorkerReport};
 
@@ -45,7 +45,7 @@ struct Run {
 impl Run {
     fn gathering(plan: Plan) -> Self {
         let now = Time(1_000_000_000);
-        let mut run = Self { coordinator: Coordinator::new(plan, RunId(7), now), now };
+        let mut run = Self { coordinator: Coordinator::new(plan, now), now };
         for server in 0..SERVERS {
             let (session, address) = (SessionId(u64::from(100 + server)), format!("host{server}:7171"));
             run.tell(Event::ServerJoined { session, server: ServerId(server), address, copies: Vec::new() });

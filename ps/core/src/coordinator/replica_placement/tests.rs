@@ -1,6 +1,6 @@
 //! Lets servers join with copies of all kinds, and reads where the shards are put.
 
-use windlass_common::ids::{Incarnation, MembershipVersion, RunId, Sequence, Version, WorkerId};
+use windlass_common::ids::{Incarnation, MembershipVersion, Sequence, Version, WorkerId};
 use windlass_common::plan::{Membership, Plan, StalenessScaling};
 
 use super::*;
@@ -48,7 +48,7 @@ impl Joining {
         };
         let restore = Restore::from_copies(placed, lives, 1);
         let now = Time(1_000_000_000);
-        let coordinator = Coordinator::restored(plan, RunId(7), Lineage(5), restore, now);
+        let coordinator = Coordinator::restored(plan, Lineage(5), restore, now);
         Self { coordinator, now, effects: Vec::new() }
     }
 
