@@ -9,19 +9,8 @@ use std::ops::AddAssign;
 const EXTRA_FRACTION_MAX: f64 = 0.05;
 
 /// Sums over emulated steps.
-#[derive(
-    Clone,
-    Copy,
-    Debug,
-    Default,
-    PartialEq,
-    Eq,
-    rkyv::Archive,
-    rkyv::Serialize,
-    rkyv::Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct Overruns {
     /// Emulated steps. In federated modes these are local steps.
     pub steps: u64,

@@ -343,9 +343,8 @@ pub struct Values {
 }
 
 /// The outcome of a push.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
-)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Outcome {
     /// It has changed the model.
@@ -359,9 +358,8 @@ pub enum Outcome {
 }
 
 /// What a parked pull waits for.
-#[derive(
-    Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
-)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 #[serde(tag = "for", rename_all = "lowercase")]
 pub enum Wait {
     /// The planned servers and workers have not all joined.
@@ -468,20 +466,8 @@ pub struct Task {
 }
 
 /// A push that is held. Every reduction follows this order: by client, whichever worker computed the push.
-#[derive(
-    Clone,
-    Copy,
-    Debug,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct Entry {
     pub client: ClientId,
     pub worker: WorkerId,
@@ -649,19 +635,8 @@ pub struct WorkerReport {
 }
 
 /// Bytes that a server has exchanged with workers and observers, and the time that its shards have worked.
-#[derive(
-    Clone,
-    Copy,
-    Debug,
-    Default,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct Meter {
     /// Gradient bytes received, after the codec.
     pub payload_up: u64,

@@ -161,19 +161,8 @@ pub struct Clock {
 }
 
 /// The replica placement of a shard: the servers that have it.
-#[derive(
-    Clone,
-    Copy,
-    Debug,
-    Default,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct Replicas {
     /// Workers push to this server, and pull from it.
     pub primary: ServerId,

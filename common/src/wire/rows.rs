@@ -83,18 +83,8 @@ impl TableBlock {
 }
 
 /// The size of an embedding table, or of one shard's part of it.
-#[derive(
-    Clone,
-    Debug,
-    Default,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct TableStatus {
     pub name: String,
     /// During training, this includes expired rows that have not been freed yet.

@@ -97,19 +97,8 @@ pub struct WorkCounts {
 }
 
 /// Identifies a publication among all those of a run. The parameters that a run starts with have the default.
-#[derive(
-    Clone,
-    Copy,
-    Debug,
-    Default,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct PublicationId {
     pub lineage: Lineage,
     pub number: u64,

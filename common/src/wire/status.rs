@@ -82,9 +82,8 @@ pub(super) fn from_names<'de, D: serde::Deserializer<'de>>(
 }
 
 /// The servers that have a shard.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
-)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct ReplicaStatus {
     pub shard: ShardId,
     pub primary: ServerId,
@@ -94,9 +93,8 @@ pub struct ReplicaStatus {
 }
 
 /// The state of a run's checkpoints.
-#[derive(
-    Clone, Debug, Default, PartialEq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
-)]
+#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct CheckpointStatus {
     /// How often the run has been restored.
     pub lineage: Lineage,
@@ -112,9 +110,8 @@ pub struct CheckpointStatus {
 }
 
 /// A checkpoint that is complete.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
-)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct Checkpointed {
     pub number: u64,
     /// Microseconds since 1970.
@@ -125,9 +122,8 @@ pub struct Checkpointed {
 }
 
 /// The phase of a run.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
-)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
     /// Waiting for the planned servers and workers.
@@ -140,9 +136,8 @@ pub enum Phase {
 }
 
 /// The state of a worker.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
-)]
+#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct WorkerStatus {
     pub worker: WorkerId,
     pub state: WorkerState,
@@ -180,9 +175,8 @@ pub struct Traffic {
 }
 
 /// The state of a shard, by its last report.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
-)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct ShardStatus {
     pub shard: ShardId,
     pub version: Version,
@@ -201,9 +195,8 @@ pub struct ShardStatus {
 }
 
 /// A pull that waits for others.
-#[derive(
-    Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
-)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct Blocked {
     pub shard: ShardId,
     pub worker: WorkerId,
@@ -216,9 +209,8 @@ pub struct Blocked {
 }
 
 /// The state of a worker.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
-)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum WorkerState {
     /// It has not joined yet.

@@ -14,9 +14,8 @@ use crate::ids::WorkerId;
 pub const STUDY_COMPLETE: &str = "the study is complete";
 
 /// A site or a combiner that has been invited.
-#[derive(
-    Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
-)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct Site {
     /// Its slot.
     pub worker: WorkerId,
@@ -30,19 +29,8 @@ pub struct Site {
 }
 
 /// What the registry of a study knows of a member.
-#[derive(
-    Clone,
-    Copy,
-    Debug,
-    Default,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Presence {
     /// It has not used its invitation yet.
@@ -63,9 +51,8 @@ pub struct SiteActivity {
 }
 
 /// What a member of a study does.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
-)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SiteKind {
     Trainer,
@@ -75,19 +62,8 @@ pub enum SiteKind {
 }
 
 /// The sites that are connected to a server.
-#[derive(
-    Clone,
-    Copy,
-    Debug,
-    Default,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct SiteCounts {
     pub trainers: u32,
     /// The sites that evaluate the global model, whether or not they also train.
