@@ -72,6 +72,9 @@ def definition(module: str, name: str) -> Definition:
     tree, package = parse(module)
     for node in tree.body:
         if isinstance(node, Definition) and node.name == name:
+            if isinstance(node, ast.ClassDef) and "TableModule" in map(ast.unparse, node.bases):
+                # The base class is private, so its constructor and methods are documented here.
+                node.body[1:1] = definition(module, "TableModule").body[1:]
             return node
         if isinstance(node, ast.ImportFrom) and node.level and name in (alias.name for alias in node.names):
             return definition(f"{package.rsplit('.', node.level - 1)[0]}.{node.module}", name)

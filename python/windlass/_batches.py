@@ -33,9 +33,9 @@ class Epoch(abc.ABC):
     # The number of this worker's batches that were complete before a restart.
     completed = 0
 
-    @abc.abstractmethod
     def may_have_next(self) -> bool:
         """Whether `next` may return a batch. This must be the same on all workers, and load nothing."""
+        return True
 
     @abc.abstractmethod
     def next(self) -> Batch | None:
@@ -62,9 +62,6 @@ class StreamEpoch(Epoch):
         self._filler: Any = _END
         for self._filler in itertools.islice(self._batches, self._delivered):  # noqa: B020
             pass
-
-    def may_have_next(self) -> bool:
-        return True
 
     def next(self) -> Batch | None:
         data = next(self._batches, _END)

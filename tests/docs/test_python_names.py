@@ -5,19 +5,24 @@ import re
 import manual
 import pytest
 
+MODULES = {*manual.REFERENCE["MODULES"], "windlass.flower"}
 # These are the names of files, tensors and metadata.
 NOT_PYTHON = {"windlass.description", "windlass.json", "windlass.state"}
 
 
 def exists(name):
     """Parses the package instead of importing it, so that no framework has to be installed."""
-    if name in (*manual.REFERENCE["MODULES"], "windlass.flower"):
+    if name in MODULES:
         return True
-    module, _, attribute = name.rpartition(".")
+    owner, _, attribute = name.rpartition(".")
+    definition = manual.REFERENCE["definition"]
     try:
-        return bool(manual.REFERENCE["definition"](module, attribute))
+        members = (
+            [definition(owner, attribute)] if owner in MODULES else definition(*owner.rsplit(".", 1)).body
+        )
     except (LookupError, FileNotFoundError):
         return False
+    return any(getattr(member, "name", None) == attribute for member in members)
 
 
 @pytest.mark.parametrize("page", manual.pages(), ids=manual.name)
@@ -26,6 +31,6 @@ def test_python_names_exist(page):
     assert [name for name in names if not exists(name)] == []
 
 
-@pytest.mark.parametrize("name", ["windlass.worker_info", "windlass.torch.seed", "windlass.mxnet.join"])
+@pytest.mark.parametrize("name", ["windlass.worker_info", "windlass.Run.seed", "windlass.mxnet.join"])
 def test_a_name_that_is_not_exported_is_noticed(name):
     assert not exists(name)

@@ -1,6 +1,7 @@
 """Loads a Flower app, and calls its ServerApp and ClientApp."""
 
 import contextlib
+import dataclasses
 import functools
 import importlib
 import sys
@@ -10,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from flwr.app import Context, Error, Message, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Context, Error, Message, MetricRecord, RecordDict
 from flwr.common.config import flatten_dict, parse_config_args
 from flwr.common.constant import ErrorCode
 from flwr.serverapp.strategy import Result, Strategy
@@ -26,6 +27,20 @@ def node_of(client: int) -> int:
 def client_of(node: int) -> int:
     """Returns the client with this node id."""
     return node - 1
+
+
+@dataclasses.dataclass(frozen=True)
+class StartCall:
+    """The arguments of Flower's `Strategy.start`."""
+
+    strategy: Any
+    grid: Any
+    initial_arrays: ArrayRecord
+    num_rounds: int = 3
+    timeout: float = 3600
+    train_config: ConfigRecord | None = None
+    evaluate_config: ConfigRecord | None = None
+    evaluate_fn: Callable[[int, ArrayRecord], MetricRecord | None] | None = None
 
 
 class App:

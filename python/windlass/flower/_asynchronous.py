@@ -2,7 +2,6 @@
 
 import itertools
 import sys
-from collections.abc import Callable
 from typing import Any
 
 from flwr.app import ArrayRecord, ConfigRecord, MetricRecord
@@ -14,7 +13,7 @@ from .._runtime._launcher import Launcher
 from .._state._layout import Flat
 from .._windlass import Client
 from . import _records, _strategy
-from ._app import App
+from ._app import App, StartCall
 from ._evaluator import reported_metrics
 from ._grid import LocalGrid, NodeList
 from ._model import Model
@@ -23,37 +22,31 @@ from ._model import Model
 def run(app: App, connection: Launcher) -> None:
     """Runs the ServerApp. Only rank 0 returns from the strategy's `start`."""
 
-    def start(
-        strategy: Any,
-        grid: Any,
-        initial_arrays: ArrayRecord,
-        num_rounds: int = 3,
-        timeout: float = 3600,
-        train_config: ConfigRecord | None = None,
-        evaluate_config: ConfigRecord | None = None,
-        evaluate_fn: Callable[[int, ArrayRecord], MetricRecord | None] | None = None,
-    ) -> Result:
-        training = _Training(app, connection, strategy, Model.of(initial_arrays))
-        values = training.model.pack(initial_arrays, "the initial model")
-        evaluate_config = ConfigRecord() if evaluate_config is None else evaluate_config
+    def start(*args: Any, **kwargs: Any) -> Result:
+        call = StartCall(*args, **kwargs)
+        training = _Training(app, connection, call.strategy, Model.of(call.initial_arrays))
+        values = training.model.pack(call.initial_arrays, "the initial model")
+        evaluate_config = ConfigRecord() if call.evaluate_config is None else call.evaluate_config
         if connection.is_evaluator:
             numbers = itertools.count()
 
             def evaluate(flat: Flat) -> dict[str, float]:
                 number, arrays = next(numbers), training.model.unpack(flat)
-                centralized = evaluate_fn(number, arrays) if evaluate_fn else None
+                centralized = call.evaluate_fn(number, arrays) if call.evaluate_fn else None
                 federated = (
                     training.evaluate(number, arrays, evaluate_config) if centralized is None else None
                 )
                 return reported_metrics(centralized, federated)
 
             connection.serve_evaluations(training.model.variables, values, evaluate)
-        training.train(values, num_rounds, ConfigRecord() if train_config is None else train_config)
+        training.train(
+            values, call.num_rounds, ConfigRecord() if call.train_config is None else call.train_config
+        )
         if connection.rank != 0:
             sys.exit()
         result = Result(arrays=training.model.unpack(values))
-        if evaluate_fn and (metrics := evaluate_fn(num_rounds, result.arrays)) is not None:
-            result.evaluate_metrics_serverapp[num_rounds] = metrics
+        if call.evaluate_fn and (metrics := call.evaluate_fn(call.num_rounds, result.arrays)) is not None:
+            result.evaluate_metrics_serverapp[call.num_rounds] = metrics
         return result
 
     app.run_server(NodeList(app.clients), start)

@@ -1,6 +1,5 @@
 """Runs the ServerApp on rank 0, and takes its strategy through the rounds."""
 
-import dataclasses
 import os
 import sys
 import threading
@@ -8,7 +7,7 @@ import traceback
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
+from flwr.app import ConfigRecord, Message, MetricRecord
 from flwr.serverapp.strategy import FedAvg, Result
 
 from .._errors import note, refused, warn
@@ -16,7 +15,7 @@ from .._runtime._launcher import Launcher
 from .._state._layout import Flat
 from .._windlass import WindlassError
 from . import _records, _strategy
-from ._app import App
+from ._app import App, StartCall
 from ._evaluator import model_digest
 from ._grid import NodeList, TrainingOutcomes
 from ._journal import Journal, Phase, wait_for
@@ -25,37 +24,21 @@ from ._plan import oldest_checkpoint_round
 from ._worker import Worker
 
 T = TypeVar("T")
-EvaluateFn = Callable[[int, ArrayRecord], MetricRecord | None]
 
 
 def run(app: App, connection: Launcher) -> None:
     """Runs the ServerApp in this thread, and this rank's clients in another once the strategy starts."""
     thread = _WorkerThread()
 
-    def start(
-        strategy: Any,
-        grid: Any,
-        initial_arrays: ArrayRecord,
-        num_rounds: int = 3,
-        timeout: float = 3600,
-        train_config: ConfigRecord | None = None,
-        evaluate_config: ConfigRecord | None = None,
-        evaluate_fn: EvaluateFn | None = None,
-    ) -> Result:
+    def start(*args: Any, **kwargs: Any) -> Result:
+        call = StartCall(*args, **kwargs)
         if thread.ident is not None:
             raise refused(
                 "the ServerApp starts a second strategy, but a run can only train one",
                 hint="start a new run from this one's model with `--init-from RUN`",
             )
-        if num_rounds < 1:
-            raise refused(f"start() got num_rounds={num_rounds}", hint="it must be at least 1")
-        configs: dict[Phase, ConfigRecord] = {
-            "train": ConfigRecord() if train_config is None else train_config,
-            "evaluate": ConfigRecord() if evaluate_config is None else evaluate_config,
-        }
-        call = _Call(
-            _strategy.check_supported(strategy), grid, initial_arrays, num_rounds, configs, evaluate_fn
-        )
+        if call.num_rounds < 1:
+            raise refused(f"start() got num_rounds={call.num_rounds}", hint="it must be at least 1")
         return _Rounds(app, connection, call, thread).run()
 
     try:
@@ -75,18 +58,6 @@ def run(app: App, connection: Launcher) -> None:
         sys.stdout.flush()
         sys.stderr.flush()
         os._exit(1)
-
-
-@dataclasses.dataclass(frozen=True)
-class _Call:
-    """The arguments of a strategy's `start`."""
-
-    strategy: FedAvg
-    grid: Any
-    initial_arrays: ArrayRecord
-    rounds: int
-    configs: dict[Phase, ConfigRecord]
-    evaluate_fn: EvaluateFn | None
 
 
 class _WorkerThread(threading.Thread):
@@ -124,8 +95,13 @@ class _Rounds:
     and any state that the strategy derives from round numbers and replies.
     """
 
-    def __init__(self, app: App, connection: Launcher, call: _Call, thread: _WorkerThread) -> None:
-        self._connection, self._call, self._strategy, self._thread = connection, call, call.strategy, thread
+    def __init__(self, app: App, connection: Launcher, call: StartCall, thread: _WorkerThread) -> None:
+        self._connection, self._call, self._thread = connection, call, thread
+        self._strategy = _strategy.check_supported(call.strategy)
+        self._configs: dict[Phase, ConfigRecord] = {
+            "train": ConfigRecord() if call.train_config is None else call.train_config,
+            "evaluate": ConfigRecord() if call.evaluate_config is None else call.evaluate_config,
+        }
         self._nodes = NodeList(app.clients)
         self._journal = Journal(connection.directory)
         self._model = Model.of(call.initial_arrays)
@@ -141,10 +117,10 @@ class _Rounds:
         self._journal.declare(declaration)
         self._worker = thread.worker = Worker(app, connection, declaration, values)
         self._plan = self._worker.plan
-        if (self._plan.rounds, self._plan.clients) != (call.rounds, app.clients):
+        if (self._plan.rounds, self._plan.clients) != (call.num_rounds, app.clients):
             raise refused(
                 f"the run has {self._plan.rounds} rounds and {self._plan.clients} clients, but the app now "
-                f"has {call.rounds} and {app.clients}",
+                f"has {call.num_rounds} and {app.clients}",
                 hint="resume with the original `--run-config` and `--clients`, or use `--init-from RUN`",
             )
 
@@ -156,7 +132,7 @@ class _Rounds:
             )
         self._thread.start()
         last = 0
-        for round_ in range(self._call.rounds + 1):
+        for round_ in range(self._call.num_rounds + 1):
             if round_ > 0:
                 self._configure(round_, "train")
             if (record := self._journal.record(round_)) is not None:
@@ -175,7 +151,7 @@ class _Rounds:
     def _declaration(self, clients: int) -> dict[str, Any]:
         options: dict[str, Any] = {
             "clients": clients,
-            "rounds": self._call.rounds,
+            "rounds": self._call.num_rounds,
             # If the strategy selects clients itself, all are asked, and those without a message drop out.
             "cohort": self._cohort or clients,
             "quorum": 1,
@@ -283,7 +259,7 @@ class _Rounds:
         """Publishes the strategy's messages. Returns the recipients of those that the workers will see."""
         configure = self._strategy.configure_train if phase == "train" else self._strategy.configure_evaluate
         with _strategy.seeded_sampling(f"{self._connection.seed} {round_} {phase}"):
-            messages = list(configure(round_, self._arrays, self._call.configs[phase], self._call.grid))
+            messages = list(configure(round_, self._arrays, self._configs[phase], self._call.grid))
         addressed = {
             self._nodes.recipient(m): _records.encode_instruction(m, self._unmodified) for m in messages
         }

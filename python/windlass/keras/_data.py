@@ -65,9 +65,6 @@ class FitEpoch(Epoch):
         for batch in itertools.islice(self._batches, self.completed):
             self._latest = batch
 
-    def may_have_next(self) -> bool:
-        return True
-
     def next(self) -> Batch | None:
         data = None if self._state["stops"] else next(self._batches, None)
         examples = 0 if data is None else _count_examples(data)

@@ -44,33 +44,6 @@ class Embedding(TableModule):
         vectors = items(torch.tensor([7, 2**60, -3]))
     """
 
-    def __init__(
-        self,
-        num: int | None = None,
-        dim: int | None = None,
-        padding_idx: int | None = None,
-        *,
-        optimizer: Literal["sgd", "adagrad", "row-adagrad", "adam"] | None = None,
-        lr: float | None = None,
-        weight_decay: float | None = None,
-        init_range: float = 0.05,
-        admit_after: int = 1,
-        expire_after: int | None = None,
-        max_rows: int | None = None,
-    ) -> None:
-        super().__init__(
-            num,
-            dim,
-            padding_idx,
-            optimizer=optimizer,
-            lr=lr,
-            weight_decay=weight_decay,
-            init_range=init_range,
-            admit_after=admit_after,
-            expire_after=expire_after,
-            max_rows=max_rows,
-        )
-
     def _register(self) -> None:
         _row_steps.install()
         super()._register()

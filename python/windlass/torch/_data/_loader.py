@@ -103,8 +103,9 @@ class PartitionedLoader:
     def _own_stream(self, training: Training | None, epoch: int) -> Iterator[Any]:
         if self.division is Division.OWN:
             return self.read_all()
-        batches = self.original if isinstance(self.original, (list, tuple)) else _Lazy(self)
-        return every_nth(batches, None if training is None else training.strategy, epoch)
+        if isinstance(self.original, (list, tuple)) or world_size() == 1:
+            return itertools.islice(self.read_all(), rank(), None, world_size())
+        return every_nth(self.read_all, None if training is None else training.strategy, epoch)
 
     def open_epoch(self, training: Training, cursor: Cursor) -> Epoch:
         """Returns the source of this worker's batches."""
@@ -144,14 +145,6 @@ class PartitionedLoader:
             if follower.is_over:
                 break
         follower.receive()
-
-
-class _Lazy:
-    def __init__(self, loader: PartitionedLoader) -> None:
-        self._loader = loader
-
-    def __iter__(self) -> Iterator[Any]:
-        return self._loader.read_all()
 
 
 class _Iterator:

@@ -11,12 +11,14 @@ import torch.distributed as dist
 from torch.distributed import Store
 
 from ..._errors import refused
-from ..._runtime._launcher import is_alone, world_size
+from ..._runtime._launcher import is_alone, launcher, world_size
 from ..._session import session
 from .. import _patches
 from .._patches import Function
 from ._backend import NAME, ProcessGroup
-from ._rank import Rank, become_rank
+from ._local import LocalTrainer
+from ._rank import Rank
+from ._synchronous import SynchronousTrainer
 
 # Older versions free a Python `Work` while C++ still waits for it, so that DDP hangs.
 _OLDEST_TORCH = "2.7"
@@ -51,8 +53,24 @@ def _init_process_group(prepare: Callable[[], None] | None, init: Function, *arg
     if prepare is not None:
         prepare()
     timeout = given.get("timeout") or _TIMEOUT
-    link = become_rank(given.get("rank", -1), given.get("world_size", -1), timeout).link
+    link = _become_rank(given.get("rank", -1), given.get("world_size", -1), timeout).link
     return init(NAME, timeout=timeout, world_size=link.size, rank=link.rank, store=_STORE)
+
+
+def _become_rank(rank: int, size: int, timeout: timedelta) -> Rank:
+    """Joins the run, unless the script has done so before. `rank` and `size` are the script's, or -1."""
+    if (link := launcher()) is None:
+        raise refused(
+            'the backend "windlass" requires the launcher', hint="start the script with `windlass train`"
+        )
+    if rank not in (-1, link.rank) or size not in (-1, link.size):
+        raise refused(
+            f"init_process_group() got rank={rank} and world_size={size}, but this is worker {link.rank} of "
+            f"{link.size}",
+            hint="read them from RANK and WORLD_SIZE as under torchrun, or omit them",
+        )
+    kind = SynchronousTrainer if link.mode == "sync" and not link.takes_local_steps else LocalTrainer
+    return session.driver if isinstance(session.driver, Rank) else session.activate(kind, link, timeout)
 
 
 def _new_group(

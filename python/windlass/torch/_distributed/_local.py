@@ -1,6 +1,9 @@
 """Trains a DDP script outside sync: its gradients stay local, and its ranks push their updates."""
 
 import sys
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
 
 import torch
 from torch import nn
@@ -9,6 +12,7 @@ from torch.optim import Optimizer
 
 from ..._errors import note, refused, warn
 from ..._runtime._connection import Connection
+from ..._runtime._launcher import Launcher
 from ..._state import _tree
 from ..._state._replica import Named
 from ..._state._variables import Variables
@@ -17,7 +21,6 @@ from .. import _registry
 from .._compat import is_in_join, uses_python_reducer
 from . import _ddp
 from ._ddp import DdpReplica, Wrapped, is_sharded
-from ._link import Link
 from ._trainer import Trainer
 
 _USE_SYNC = "use `--mode sync` without `--sync-every`"
@@ -29,9 +32,8 @@ _SETUP_CALLS = 2
 class LocalTrainer(Trainer):
     """A training begins where DDP would first have averaged gradients, which all ranks reach together."""
 
-    def __init__(self, link: Link) -> None:
-        super().__init__(link)
-        launcher = link.launcher
+    def __init__(self, launcher: Launcher, timeout: timedelta) -> None:
+        super().__init__(launcher, timeout, "updates")
         is_diloco = launcher.mode == "sync"
         self._flag = "`--mode diloco` or `--sync-every`" if is_diloco else f"`--mode {launcher.mode}`"
         self._has_epoch_rounds = launcher.is_federated and not launcher.takes_local_steps
@@ -42,7 +44,7 @@ class LocalTrainer(Trainer):
         self._calls_before = 0
         # The digest of the weights before the script loaded others. It may load the old ones again.
         self._before_load: str | None = None
-        _ddp.observe(link.size, self, self._keep_local, self._flag)
+        _ddp.observe(launcher.size, self, self._keep_local, self._flag)
 
     def _unsupported(self, what: str) -> Exception:
         return refused(f"{what} cannot be used with {self._flag}", hint=_USE_SYNC)
@@ -102,10 +104,11 @@ class LocalTrainer(Trainer):
         self._strategy.start()
         self._calls_before = link.calls
 
-    def before_load(self, module: nn.Module) -> None:
+    def load_state_dict(self, load: Callable[[], Any], module: nn.Module) -> Any:
         if self._strategy is not None and self._owns(module):
             self._before_load = self._before_load or self._digest()
             self._strategy.weights_loaded()
+        return load()
 
     def _digest(self) -> str:
         assert self._strategy is not None
@@ -150,7 +153,7 @@ class LocalTrainer(Trainer):
         if self._has_epoch_rounds:
             warn(f"{self._flag} synchronizes after each epoch, but {problem}", hint=_SET_ROUND)
 
-    def finish(self) -> Named:
+    def _finish_model(self) -> Named:
         if (strategy := self._strategy) is None:
             raise self._no_ddp()
         self._forget_undone_load()

@@ -1,53 +1,48 @@
 """Makes a script a rank of its run, from its first process group until it exits."""
 
+import abc
 import atexit
 import contextlib
 import math
 import os
 import sys
-from collections.abc import Callable
 from datetime import timedelta
-from typing import Any, NoReturn
+from typing import NoReturn
 
 import numpy as np
-import torch
 
 from ..._errors import refused
 from ..._runtime import _exit
 from ..._runtime._connection import restarting
-from ..._runtime._launcher import Launcher, launcher
-from ..._session import session
+from ..._runtime._launcher import Launcher
 from ..._state import _model_file, _random
+from ..._state._replica import Named
 from ..._strategies.base import STATE_DICT_FILE
 from ..._windlass import WindlassError
 from .. import _compat
 from .._observer import TorchDriver
-from .._steps import loss_of
 from ._link import Link
-from ._local import LocalTrainer
-from ._synchronous import SynchronousTrainer
 
 # The servers need a model before the script has one. This is enough for 1,024 shards.
 _PLACEHOLDER_SIZE = 1 << 16
 _TIMEOUT_SECONDS_MAX = (1 << 32) - 1
 
 
-class Rank(TorchDriver):
+class Rank(TorchDriver, abc.ABC):
     """The driver of a script that has opened a process group."""
 
     is_rank = True
 
-    def __init__(self, link: Launcher, timeout: timedelta) -> None:
+    def __init__(self, link: Launcher, timeout: timedelta, share: str) -> None:
         _compat.warn_if_untested()
-        is_sync, seconds = link.mode == "sync" and not link.takes_local_steps, timeout.total_seconds()
+        seconds = timeout.total_seconds()
         client = link.join(
             [("placeholder", (_PLACEHOLDER_SIZE,))],
             np.zeros(_PLACEHOLDER_SIZE, np.float32),
-            share="average" if is_sync else "updates",
+            share=share,
             process_group_timeout_s=min(math.ceil(seconds), _TIMEOUT_SECONDS_MAX),
         )
         self.link, self._process, self._is_leaving = Link(link, client, seconds), os.getpid(), False
-        self.trainer = SynchronousTrainer(self.link) if is_sync else LocalTrainer(self.link)
         self.leave_at_exit()
         _random.diverge_unseeded(link.rank)
 
@@ -56,16 +51,6 @@ class Rank(TorchDriver):
             f"windlass.{function}() cannot be used in a script that has opened a process group",
             hint="remove the call; such a script combines, averages and resumes with torch.distributed",
         )
-
-    def backward(self, run_backward: Callable[[], None], roots: Any) -> None:
-        self.trainer.backward(run_backward, loss_of(roots))
-
-    def load_state_dict(self, load: Callable[[], Any], module: torch.nn.Module) -> Any:
-        self.trainer.before_load(module)
-        return load()
-
-    def after_step(self, optimizer: torch.optim.Optimizer) -> None:
-        self.trainer.after_step(optimizer)
 
     def log(self, metrics: dict[str, float]) -> None:
         restarting(self.link.client, self.link.launcher).log(metrics)
@@ -102,27 +87,15 @@ class Rank(TorchDriver):
         link.stop()
 
     def _finish(self) -> None:
-        link = self.link
-        client = restarting(link.client, link.launcher)
+        link, client = self.link, restarting(self.link.client, self.link.launcher)
         # As with gloo, a call that the script has not waited for still completes for the other ranks.
         link.wait_for_collectives()
         client.leave_groups()
-        model = self.trainer.finish()
+        model = self._finish_model()
         if link.rank == 0:
             _model_file.write(link.launcher.directory / STATE_DICT_FILE, model)
         client.leave()
 
-
-def become_rank(rank: int, size: int, timeout: timedelta) -> Rank:
-    """Joins the run, unless the script has done so before. `rank` and `size` are the script's, or -1."""
-    if (link := launcher()) is None:
-        raise refused(
-            'the backend "windlass" requires the launcher', hint="start the script with `windlass train`"
-        )
-    if rank not in (-1, link.rank) or size not in (-1, link.size):
-        raise refused(
-            f"init_process_group() got rank={rank} and world_size={size}, but this is worker {link.rank} of "
-            f"{link.size}",
-            hint="read them from RANK and WORLD_SIZE as under torchrun, or omit them",
-        )
-    return session.driver if isinstance(session.driver, Rank) else session.activate(Rank, link, timeout)
+    @abc.abstractmethod
+    def _finish_model(self) -> Named:
+        """Waits until all ranks have reached their end. On rank 0, returns the contents of the model file."""

@@ -2,6 +2,7 @@
 
 import math
 import time
+from datetime import timedelta
 
 import torch
 from torch.distributed import GradBucket
@@ -9,13 +10,13 @@ from torch.optim import Optimizer
 
 from ..._errors import refused
 from ..._runtime._connection import restarting
+from ..._runtime._launcher import Launcher
 from ..._state._replica import Named
 from ..._windlass import Residuals
 from .. import _registry
 from . import _ddp
 from ._backend import ProcessGroup
 from ._ddp import DdpReplica, Wrapped
-from ._link import Link
 from ._trainer import Trainer
 from ._work import torch_future
 
@@ -25,17 +26,14 @@ _CODECS = "`--push-codec` or `--pull-codec`"
 class SynchronousTrainer(Trainer):
     """Reports the steps, and applies the run's codecs to the gradients of DDP."""
 
-    def __init__(self, link: Link) -> None:
-        super().__init__(link)
-        self._client, self._is_compressed = (
-            restarting(link.client, link.launcher),
-            link.launcher.is_compressed,
-        )
+    def __init__(self, launcher: Launcher, timeout: timedelta) -> None:
+        super().__init__(launcher, timeout, "average")
+        self._client, self._is_compressed = restarting(self.link.client, launcher), launcher.is_compressed
         self._trained: list[Wrapped] = []
         # For each bucket, by the id of its first parameter: all its parameters, and its codec state.
         self._residuals: dict[int, tuple[list[int], Residuals]] = {}
         self._has_compressed = False
-        _ddp.observe(link.size, self, self._average if self._is_compressed else None, _CODECS)
+        _ddp.observe(launcher.size, self, self._average if self._is_compressed else None, _CODECS)
 
     def on_wrap(self, model: Wrapped) -> None:
         super().on_wrap(model)
@@ -64,7 +62,7 @@ class SynchronousTrainer(Trainer):
     def _step(self, examples: int, loss: float | None) -> None:
         self._client.report_step(examples, math.nan if loss is None else loss, self.link.rank == 0)
 
-    def finish(self) -> Named:
+    def _finish_model(self) -> Named:
         if self._is_compressed and not self._has_compressed:
             raise _codecs_unused()
         self._client.finish_training(0)

@@ -2,25 +2,26 @@
 
 import abc
 from collections.abc import Callable
+from datetime import timedelta
 from typing import Any
 
 from torch import nn
 from torch.optim import Optimizer
 
-from ..._state._replica import Named
+from ..._runtime._launcher import Launcher
 from .. import _patches, _registry
 from .._patches import Function
-from .._steps import StepTracker
+from .._steps import StepTracker, loss_of
 from ._ddp import Wrapped
-from ._link import Link
 from ._loaders import Loaders
+from ._rank import Rank
 
 
-class Trainer(abc.ABC):
-    """Receives the events of `Rank`. A step ends when all optimizers of an iteration have stepped."""
+class Trainer(Rank):
+    """A rank that counts steps. A step ends when all optimizers of an iteration have stepped."""
 
-    def __init__(self, link: Link) -> None:
-        self.link = link
+    def __init__(self, launcher: Launcher, timeout: timedelta, share: str) -> None:
+        super().__init__(launcher, timeout, share)
         self._steps = StepTracker(counts_each_optimizer=False)
         self.loaders = Loaders(self._steps, self._end_epoch, self._on_unclear_epoch)
         # The models that were wrapped with no backward pass in between, such as the two of a GAN.
@@ -28,7 +29,7 @@ class Trainer(abc.ABC):
         self._has_run_backward = False
         _patches.SCALER_STEP.install(self._step_with_scaler)
 
-    def before_wrap(self, module: nn.Module) -> None:  # noqa: B027, optional
+    def before_wrap(self, module: nn.Module) -> None:
         """Called before DDP gives every rank the tensors of rank 0."""
 
     def on_wrap(self, model: Wrapped) -> None:
@@ -36,9 +37,8 @@ class Trainer(abc.ABC):
         self.latest = [model] if self._has_run_backward else [*self.latest, model]
         self._has_run_backward = False
 
-    def backward(self, run_backward: Callable[[], None], loss: float | None) -> None:
-        """Runs a backward pass."""
-        waits = self.link.waits
+    def backward(self, run_backward: Callable[[], None], roots: Any) -> None:
+        waits, loss = self.link.waits, loss_of(roots)
         waits.last_future = None
         self._steps.before_backward()
         run_backward()
@@ -49,7 +49,6 @@ class Trainer(abc.ABC):
         self._after_backward()
 
     def after_step(self, optimizer: Optimizer) -> None:
-        """Called after any optimizer has stepped."""
         parameters = _registry.parameters_of(optimizer)
         # An optimizer of plain tensors, such as adversarial inputs, is the rank's own business.
         if not any(isinstance(parameter, nn.Parameter) for parameter in parameters):
@@ -69,16 +68,13 @@ class Trainer(abc.ABC):
             self.after_step(optimizer)
         return result
 
-    def before_load(self, module: nn.Module) -> None:  # noqa: B027, optional
-        """Called before `load_state_dict`."""
-
-    def _after_backward(self) -> None:  # noqa: B027, optional
+    def _after_backward(self) -> None:
         """Called after each backward pass."""
 
-    def _end_epoch(self) -> None:  # noqa: B027, optional
+    def _end_epoch(self) -> None:
         """Called after an epoch's last step."""
 
-    def _on_unclear_epoch(self, problem: str) -> None:  # noqa: B027, optional
+    def _on_unclear_epoch(self, problem: str) -> None:
         """Called if the end of an epoch was noticed late, or will not be noticed."""
 
     @abc.abstractmethod
@@ -88,7 +84,3 @@ class Trainer(abc.ABC):
     @abc.abstractmethod
     def _step(self, examples: int, loss: float | None) -> None:
         """Called once per step."""
-
-    @abc.abstractmethod
-    def finish(self) -> Named:
-        """Waits until all ranks have reached their end. On rank 0, returns the contents of the model file."""

@@ -6,7 +6,7 @@ import math
 import operator
 import weakref
 from collections.abc import Iterator
-from typing import Any, Self
+from typing import Any, Literal, Self
 
 import numpy as np
 import torch
@@ -37,11 +37,11 @@ class TableModule(nn.Module):
 
     def __init__(
         self,
-        num: int | None,
-        dim: int | None,
+        num: int | None = None,
+        dim: int | None = None,
         padding_idx: int | None = None,
         *,
-        optimizer: str | None = None,
+        optimizer: Literal["sgd", "adagrad", "row-adagrad", "adam"] | None = None,
         lr: float | None = None,
         weight_decay: float | None = None,
         init_range: float = 0.05,
