@@ -15,30 +15,10 @@ concurrency:
 
 jobs:
   test:
-    strategy:
-      fail-fast: false
-      matrix:
-        part: [lint, rust, python, clusters]
-    runs-on: ubuntu-24.04
-    timeout-minutes: 60
-    # A skipped test fails in CI, and the tests that create namespaces and mounts need a privileged root user.
-    container:
-      image: rust:1.95-bookworm
-      options: --privileged --init
-    steps:
-      - uses: actions/checkout@v5
-      - name: Install the toolchain
-        run: |
-          git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          rustup component add rustfmt clippy
-          apt-get update -q
-          apt-get install -q -y --no-install-recommends python3-venv
-      # With micromamba, the test script installs a CPU-only PyTorch, which is several gigabytes smaller.
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          micromamba-binary-path: /usr/local/bin/micromamba
-          init-shell: none
-      - run: scripts/test.sh ${{ matrix.part }}
+    uses: ./.github/workflows/tier.yml
+    with:
+      tier: --ci
+      parts: '["lint", "rust", "hunt mutations", "python", "clusters"]'
 
   wheel:
     strategy:
