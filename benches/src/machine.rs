@@ -1,18 +1,10 @@
 //! Reads figures of the machine, such as stolen time, and computes medians.
 
-/// Processor time of the whole machine so far, and the part of it that the hypervisor gave to other machines,
-/// in clock ticks. `None` if the system does not tell.
-pub fn stolen() -> Option<(u64, u64)> {
-    let text = std::fs::read_to_string("/proc/stat").ok()?;
-    let line = text.lines().find_map(|l| l.strip_prefix("cpu "))?;
-    let ticks: Vec<u64> = line.split_whitespace().filter_map(|t| t.parse().ok()).collect();
-    Some((ticks.iter().take(8).sum(), *ticks.get(7)?))
-}
+pub use windlass_process::Ticks;
 
 /// Prints the fraction of the CPU time that has been stolen since an earlier reading.
-pub fn print_steal_since(before: Option<(u64, u64)>) {
-    if let Some(((total, stolen), (total_before, stolen_before))) = stolen().zip(before) {
-        let fraction = (stolen - stolen_before) as f64 / (total - total_before).max(1) as f64;
+pub fn print_steal_since(before: Option<Ticks>) {
+    if let Some(fraction) = before.and_then(|before| Ticks::now()?.stolen_fraction_since(before)) {
         println!("stolen time {:.1} %", fraction * 100.0);
     }
 }

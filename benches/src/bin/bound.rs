@@ -11,7 +11,7 @@
 
 use anyhow::{Context, ensure};
 use clap::Parser;
-use windlass_benches::machine::{median, print_steal_since, spread, stolen};
+use windlass_benches::machine::{Ticks, median, print_steal_since, spread};
 use windlass_benches::setting::plan;
 use windlass_benches::training::{CodecPair, Program, UNEVALUATED};
 use windlass_limit::{Costs, measure, together, whole_wire_s};
@@ -52,7 +52,7 @@ fn main() -> anyhow::Result<()> {
         Some(cores) => cores,
         None => std::thread::available_parallelism()?.get(),
     };
-    let before = stolen();
+    let before = Ticks::now();
     let mut rows: Vec<Vec<[f64; 8]>> = flags.codecs.iter().map(|_| Vec::new()).collect();
     for round in 0..flags.rounds {
         for (codecs, rows) in flags.codecs.iter().zip(&mut rows) {

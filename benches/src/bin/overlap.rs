@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use anyhow::{Context, ensure};
 use clap::Parser;
-use windlass_benches::machine::{median, print_steal_since, spread, stolen};
+use windlass_benches::machine::{Ticks, median, print_steal_since, spread};
 use windlass_benches::training::{Program, UNEVALUATED};
 use windlass_common::layout::Layout;
 use windlass_worker::models::{Batch, Model, Passes, by_name};
@@ -116,7 +116,7 @@ impl Schedule {
 fn main() -> anyhow::Result<()> {
     let flags = Flags::parse();
     ensure!(flags.models.len() == flags.step_ms.len(), "each model takes a time of its own");
-    let before = stolen();
+    let before = Ticks::now();
     let mut table = Vec::new();
     for (name, &step_ms) in flags.models.iter().zip(&flags.step_ms) {
         let mut model = by_name(name)?;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Parser;
-use windlass_benches::machine::{median, print_steal_since, spread, stolen};
+use windlass_benches::machine::{Ticks, median, print_steal_since, spread};
 use windlass_benches::setting::{Identities, fill, plan, serve};
 use windlass_limit::bare::{self, Payload, Took};
 use windlass_worker::client::{BlockingClient, JoinOptions, Patience};
@@ -34,7 +34,7 @@ fn main() -> anyhow::Result<()> {
         flags.exchanges, flags.pairs
     );
     for &clients in &flags.clients {
-        let before = stolen();
+        let before = Ticks::now();
         let (mut ours, mut bares) = (Vec::new(), Vec::new());
         for _ in 0..flags.pairs {
             let identities = Identities::new(clients)?;

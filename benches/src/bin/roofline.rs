@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use clap::Parser;
 use multiversion::multiversion;
-use windlass_benches::machine::{last_cache_bytes, median, print_steal_since, spread, stolen};
+use windlass_benches::machine::{Ticks, last_cache_bytes, median, print_steal_since, spread};
 use windlass_benches::setting::plan;
 use windlass_common::ids::ShardId;
 use windlass_common::kernels::reduce::Contribution;
@@ -206,7 +206,7 @@ fn main() -> anyhow::Result<()> {
     if flags.optimizers.is_empty() {
         flags.optimizers = Optimizer::all().to_vec();
     }
-    let before = stolen();
+    let before = Ticks::now();
     let cases: Vec<Case> = (flags.pushes.iter())
         .flat_map(|&pushes| flags.optimizers.iter().map(move |&optimizer| Case { optimizer, pushes }))
         .collect();

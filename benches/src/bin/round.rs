@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 use clap::Parser;
-use windlass_benches::machine::{median, print_steal_since, spread, stolen};
+use windlass_benches::machine::{Ticks, median, print_steal_since, spread};
 use windlass_benches::training::Program;
 use windlass_common::ids::ClientId;
 use windlass_common::layout::Layout;
@@ -49,7 +49,7 @@ fn main() -> anyhow::Result<()> {
         Some(cores) => cores,
         None => std::thread::available_parallelism()?.get(),
     };
-    let before = stolen();
+    let before = Ticks::now();
     let mut rows = Vec::new();
     for number in 0..flags.measurements {
         let (local, evaluation) = bare(&flags, cores)?;

@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use clap::{Parser, value_parser};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
-use windlass_benches::machine::{print_steal_since, spread, stolen};
+use windlass_benches::machine::{Ticks, print_steal_since, spread};
 use windlass_benches::server::{Memory, Server};
 use windlass_benches::setting::{Identities, fill, plan};
 use windlass_common::kernels::floats::Floats;
@@ -66,7 +66,7 @@ struct Served {
 fn main() -> anyhow::Result<()> {
     windlass_process::settle();
     let flags = Flags::parse();
-    let before = stolen();
+    let before = Ticks::now();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     println!(
         "{} sessions of one process, a socket and an endpoint each, one runtime with {} threads",

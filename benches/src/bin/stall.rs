@@ -8,7 +8,7 @@
 use std::hint::black_box;
 use std::time::Instant;
 
-use windlass_benches::machine::{median, print_steal_since, spread, stolen};
+use windlass_benches::machine::{Ticks, median, print_steal_since, spread};
 use windlass_benches::setting::plan;
 use windlass_common::ids::ShardId;
 use windlass_common::kernels::reduce::Contribution;
@@ -97,7 +97,7 @@ fn main() -> anyhow::Result<()> {
         gradient: vec![1e-3; VALUES as usize],
         copies: vec![vec![1.0; VALUES as usize]; optimizer.state_vectors()],
     };
-    let before = stolen();
+    let before = Ticks::now();
     let (mut first, mut later, mut fresh) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..ROUNDS {
         let mut store = bench.store(Every::Seconds(60));

@@ -10,10 +10,10 @@ use windlass_common::exit::{Exit, FailureKind};
 use windlass_common::ids::ServerId;
 use windlass_common::plan::Plan;
 use windlass_common::records::{LauncherSummary, Machine, Summary};
+use windlass_process::Ticks;
 use windlass_transport::{Identity, Role};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::cpu_steal::Ticks;
 use super::finish;
 use super::identities::Identities;
 use super::options::LaunchOptions;

@@ -5,7 +5,6 @@
 
 pub(crate) mod checkpoint_request;
 mod children;
-mod cpu_steal;
 mod execute;
 mod exit_policy;
 pub(crate) mod experiment;

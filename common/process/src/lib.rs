@@ -2,6 +2,7 @@
 //! memory and scheduling.
 
 mod clock;
+mod cpu_steal;
 mod end_requests;
 mod failure;
 mod files;
@@ -19,6 +20,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 use windlass_common::exit::Exit;
 
 pub use clock::unix_us;
+pub use cpu_steal::Ticks;
 pub use end_requests::EndRequests;
 pub use failure::{Failure, OrExit, with_hint_lines};
 pub use files::allow_open_files;

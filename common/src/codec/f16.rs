@@ -15,17 +15,6 @@ pub const BYTES: usize = 2;
 /// Values that are converted together: their words stay in the nearest cache.
 const TOGETHER: usize = 256;
 
-/// The nearest binary16; of two equally near ones the even one. From 65,520 on it is infinite; a NaN stays a
-/// NaN.
-pub fn narrow(value: f32) -> u16 {
-    half::f16::from_f32(value).to_bits()
-}
-
-/// The value of a binary16, exactly.
-pub fn widen(word: u16) -> f32 {
-    half::f16::from_bits(word).to_f32()
-}
-
 /// Appends two bytes for each value.
 pub fn encode(values: &[f32], out: &mut Vec<u8>) {
     write(values, words::room(values, out));
@@ -95,6 +84,17 @@ pub(super) fn part(bytes: &[u8], start: usize, out: &mut [f32]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The nearest binary16; of two equally near ones the even one. From 65,520 on it is infinite; a NaN stays a
+    /// NaN.
+    fn narrow(value: f32) -> u16 {
+        half::f16::from_f32(value).to_bits()
+    }
+
+    /// The value of a binary16, exactly.
+    fn widen(word: u16) -> f32 {
+        half::f16::from_bits(word).to_f32()
+    }
 
     /// The value of a binary16 in the words of the standard.
     fn oracle(word: u16) -> f64 {

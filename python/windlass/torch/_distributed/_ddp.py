@@ -1,21 +1,17 @@
-"""Observes the models that a script wraps in `DistributedDataParallel`."""
+"""Describes the models that a script wraps in `DistributedDataParallel`."""
 
 import dataclasses
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol
 
 import torch
 from torch import nn
 from torch.distributed import GradBucket
 from torch.nn.parallel import DistributedDataParallel
 
-from ..._errors import refused
 from ..._state._replica import Kind, Named
 from ..._state._variables import FROZEN_MAX
-from .. import _patches
 from .._model._replica import TorchReplica, to_numpy
-from .._patches import Function
 
 # A communication hook of DDP. Its first argument is the model whose gradients are in the bucket.
 Hook = Callable[["Wrapped", GradBucket], torch.futures.Future[torch.Tensor]]
@@ -52,38 +48,6 @@ class Wrapped:
 def is_sharded(parameter: torch.Tensor) -> bool:
     """Whether each rank has only a part of this parameter, as under FSDP."""
     return type(parameter).__name__ in ("DTensor", "FlatParameter")
-
-
-class Observer(Protocol):
-    """Is told about each new wrapper."""
-
-    def before_wrap(self, module: nn.Module) -> None: ...
-
-    def on_wrap(self, model: Wrapped) -> None: ...
-
-
-def observe(ranks: int, observer: Observer, hook: Hook | None, hook_reason: str) -> None:
-    """Reports every new wrapper, and gives it this hook. `hook_reason` names the flag that requires one."""
-    register = DistributedDataParallel.register_comm_hook
-
-    def on_init(initialize: Function, wrapper: Any, module: nn.Module, *args: Any, **kwargs: Any) -> None:
-        observer.before_wrap(module)
-        initialize(wrapper, module, *args, **kwargs)
-        wrapped = Wrapped.of(wrapper, ranks)
-        observer.on_wrap(wrapped)
-        if hook is not None:
-            # DDP checks the names and annotations of a hook's parameters.
-            register(wrapper, wrapped, lambda state, bucket: hook(state, bucket))
-
-    def reject_hook(*_: Any, **__: Any) -> None:
-        raise refused(
-            f"the script registers a DDP communication hook, which cannot be used with {hook_reason}",
-            hint="remove the hook, or use `--mode sync` without codecs",
-        )
-
-    _patches.DDP_INIT.install(on_init)
-    if hook is not None:
-        _patches.DDP_COMM_HOOK.install(reject_hook)
 
 
 class DdpReplica(TorchReplica):

@@ -19,7 +19,6 @@ from ..._state._variables import Variables
 from ..._strategies import RankUpdates
 from .. import _registry
 from .._compat import is_in_join, uses_python_reducer
-from . import _ddp
 from ._ddp import DdpReplica, Wrapped, is_sharded
 from ._trainer import Trainer
 
@@ -44,12 +43,12 @@ class LocalTrainer(Trainer):
         self._calls_before = 0
         # The digest of the weights before the script loaded others. It may load the old ones again.
         self._before_load: str | None = None
-        _ddp.observe(launcher.size, self, self._keep_local, self._flag)
+        self._observe_ddp(self._keep_local, self._flag)
 
     def _unsupported(self, what: str) -> Exception:
         return refused(f"{what} cannot be used with {self._flag}", hint=_USE_SYNC)
 
-    def before_wrap(self, module: nn.Module) -> None:
+    def _before_wrap(self, module: nn.Module) -> None:
         if self._models and self._owns(module):
             assert self._strategy is not None
             self._forget_undone_load()
@@ -61,15 +60,12 @@ class LocalTrainer(Trainer):
         replica = self._strategy and self._strategy.replica
         return isinstance(replica, DdpReplica) and bool(replica.names_in(module))
 
-    def on_wrap(self, model: Wrapped) -> None:
-        wrapper = model.wrapper()
-        assert wrapper is not None
+    def _on_wrap(self, model: Wrapped, wrapper: nn.parallel.DistributedDataParallel) -> None:
         if not model.is_replicated:
             raise self._unsupported("DistributedDataParallel over a part of the model or of the ranks")
         if uses_python_reducer(wrapper):
             raise self._unsupported('optimize_ddp="python_reducer"')
         wrapper.broadcast_buffers = False
-        super().on_wrap(model)
 
     def _keep_local(self, model: Wrapped, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
         if model not in self._active:

@@ -14,7 +14,6 @@ from ..._runtime._launcher import Launcher
 from ..._state._replica import Named
 from ..._windlass import Residuals
 from .. import _registry
-from . import _ddp
 from ._backend import ProcessGroup
 from ._ddp import DdpReplica, Wrapped
 from ._trainer import Trainer
@@ -33,10 +32,9 @@ class SynchronousTrainer(Trainer):
         # For each bucket, by the id of its first parameter: all its parameters, and its codec state.
         self._residuals: dict[int, tuple[list[int], Residuals]] = {}
         self._has_compressed = False
-        _ddp.observe(launcher.size, self, self._average if self._is_compressed else None, _CODECS)
+        self._observe_ddp(self._average if self._is_compressed else None, _CODECS)
 
-    def on_wrap(self, model: Wrapped) -> None:
-        super().on_wrap(model)
+    def _on_wrap(self, model: Wrapped, wrapper: torch.nn.parallel.DistributedDataParallel) -> None:
         self._residuals.clear()
 
     def _average(self, model: Wrapped, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:

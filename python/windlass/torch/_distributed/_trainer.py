@@ -8,11 +8,12 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
+from ..._errors import refused
 from ..._runtime._launcher import Launcher
 from .. import _patches, _registry
 from .._patches import Function
 from .._steps import StepTracker, loss_of
-from ._ddp import Wrapped
+from ._ddp import Hook, Wrapped
 from ._loaders import Loaders
 from ._rank import Rank
 
@@ -29,13 +30,36 @@ class Trainer(Rank):
         self._has_run_backward = False
         _patches.SCALER_STEP.install(self._step_with_scaler)
 
-    def before_wrap(self, module: nn.Module) -> None:
+    def _observe_ddp(self, hook: Hook | None, hook_reason: str) -> None:
+        """Gives every new wrapper this hook. `hook_reason` names the flag that requires one."""
+        register = nn.parallel.DistributedDataParallel.register_comm_hook
+
+        def on_init(initialize: Function, wrapper: Any, module: nn.Module, *args: Any, **kwargs: Any) -> None:
+            self._before_wrap(module)
+            initialize(wrapper, module, *args, **kwargs)
+            model = Wrapped.of(wrapper, self.link.size)
+            self._on_wrap(model, wrapper)
+            self.latest = [model] if self._has_run_backward else [*self.latest, model]
+            self._has_run_backward = False
+            if hook is not None:
+                # DDP checks the names and annotations of a hook's parameters.
+                register(wrapper, model, lambda state, bucket: hook(state, bucket))
+
+        def reject_hook(*_: Any, **__: Any) -> None:
+            raise refused(
+                f"the script registers a DDP communication hook, which cannot be used with {hook_reason}",
+                hint="remove the hook, or use `--mode sync` without codecs",
+            )
+
+        _patches.DDP_INIT.install(on_init)
+        if hook is not None:
+            _patches.DDP_COMM_HOOK.install(reject_hook)
+
+    def _before_wrap(self, module: nn.Module) -> None:
         """Called before DDP gives every rank the tensors of rank 0."""
 
-    def on_wrap(self, model: Wrapped) -> None:
+    def _on_wrap(self, model: Wrapped, wrapper: nn.parallel.DistributedDataParallel) -> None:
         """Called when the script has wrapped a module in DDP."""
-        self.latest = [model] if self._has_run_backward else [*self.latest, model]
-        self._has_run_backward = False
 
     def backward(self, run_backward: Callable[[], None], roots: Any) -> None:
         waits, loss = self.link.waits, loss_of(roots)

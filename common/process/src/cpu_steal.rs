@@ -2,14 +2,14 @@
 
 /// CPU time of the whole machine, in ticks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Ticks {
+pub struct Ticks {
     stolen: u64,
     all: u64,
 }
 
 impl Ticks {
     /// The ticks so far; `None` on systems without /proc/stat.
-    pub(crate) fn now() -> Option<Self> {
+    pub fn now() -> Option<Self> {
         Self::parse(&std::fs::read_to_string("/proc/stat").ok()?)
     }
 
@@ -25,7 +25,7 @@ impl Ticks {
     }
 
     /// The fraction of the time since `earlier` that was stolen, 0 to 1; `None` if no time has passed.
-    pub(crate) fn stolen_fraction_since(self, earlier: Self) -> Option<f64> {
+    pub fn stolen_fraction_since(self, earlier: Self) -> Option<f64> {
         let all = self.all.checked_sub(earlier.all).filter(|&all| all > 0)?;
         let stolen = self.stolen.checked_sub(earlier.stolen)?;
         Some(stolen as f64 / all as f64)
