@@ -2,6 +2,7 @@
 
 import atexit
 import functools
+import os
 import shutil
 import subprocess
 import sys
@@ -30,7 +31,9 @@ def _start_fork_server():
     client.write_text(f"#!{sys.executable} -IS\n{(_FORK_SERVER / 'client.py').read_text()}")
     client.chmod(0o755)
     command = [sys.executable, _FORK_SERVER / "server.py", f"{client}.socket"]
-    server = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    # The launcher sets this for its default seed.
+    environment = os.environ | {"PYTHONHASHSEED": "1"}
+    server = subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     atexit.register(shutil.rmtree, directory)
     atexit.register(server.stdin.close)
     assert server.stdout.readline() == b"ready\n", "the fork server has failed to start"

@@ -248,7 +248,7 @@ class Pushing(Strategy):
     def _check_frozen(self, hint: str) -> None:
         """Notices tensors that the script has unfrozen."""
         kinds = self.replica.kinds() if self._frozen else {}
-        for name in [name for name in self._frozen if kinds[name] is Kind.PARAMETER]:
+        for name in [name for name in kinds if name in self._frozen and kinds[name] is Kind.PARAMETER]:
             if name not in self.variables.places:
                 raise refused(f"{name} was frozen at join(), so the servers do not store it", hint=hint)
             self._frozen.remove(name)
