@@ -31,7 +31,10 @@ def test_collectives_agree_with_gloo(workspace, size, flags, repetitions):
         expected, found = (torch.load(workspace.path / f"{name}-{rank}.pt") for name in ("gloo", "windlass"))
         assert found.keys() == expected.keys()
         supported = [name for name in expected if expected[name] is not None]
-        assert len({name.split()[0] for name in supported}) == 11 and len(supported) > 0.8 * len(expected)
+        # In PyTorch 2.7, gloo lacks one of the collectives.
+        kinds, fraction = (10, 0.7) if torch.__version__ < "2.8" else (11, 0.8)
+        assert len({name.split()[0] for name in supported}) == kinds
+        assert len(supported) > fraction * len(expected)
         for name in supported:
             for ours, theirs in zip(found[name], expected[name], strict=True):
                 # Only the order of three rounded operations may differ.

@@ -145,7 +145,11 @@ def test_rows_follow_the_dtype_of_the_model_and_work_under_compile():
         (lambda: Embedding(5, 2)(torch.tensor([-1])), IndexError, "the id -1 is out of range"),
         (lambda: Embedding(5, 2)(torch.ones(1)), TypeError, "but got torch.float32"),
         (lambda: Embedding(5, 2).weight, AttributeError, "from_pretrained"),
-        (lambda: torch.export.export(Embedding(5, 2), (torch.tensor(1),)), windlass.Refused, "or exported"),
+        (
+            lambda: torch.export.export(Embedding(5, 2), (torch.tensor(1),), strict=False),
+            windlass.Refused,
+            "or exported",
+        ),
     ],
 )
 def test_bad_arguments_are_rejected(call, error, message):

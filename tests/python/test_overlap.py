@@ -94,7 +94,8 @@ first, last = model = nn.Sequential(nn.Linear(600, 600), nn.Linear(600, 600))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 windlass.torch.join(model, optimizer)
 for step in range(4):
-    optimizer.zero_grad()
+    # Older versions still share a new gradient's memory during its hook, so its mean arrives in a copy.
+    optimizer.zero_grad(set_to_none=torch.__version__ >= "2.13")
     hidden = first(torch.randn(4, 600, generator=torch.Generator().manual_seed(2 * step + windlass.rank())))
 """
 STEP = """
