@@ -339,3 +339,21 @@ def test_in_other_modes_a_killed_worker_continues_after_its_last_push(workspace,
     assert 27 <= trial.restart_step(rank=1) <= 33
     assert trial.steps(rank=1)[-1][-1] == 46
     assert np.isfinite(trial.result(rank=1)["loss"]).all() and len(trial.result(rank=1)["loss"]) == 6
+
+
+@requires("jax")
+def test_a_round_records_the_loss_of_its_epoch(workspace):
+    source = """
+    import json, os
+    os.environ["KERAS_BACKEND"] = "jax"
+    import keras, numpy as np, windlass.keras
+    model = keras.Sequential([keras.Input([200]), keras.layers.Dense(1)])
+    model.compile("sgd", "mse")
+    x, y = np.zeros((8, 200)), np.arange(8.0)
+    history = model.fit(x, y, batch_size=2, epochs=2, shuffle=False, callbacks=[windlass.keras.Share()])
+    with open("losses.json", "w") as file:
+        json.dump(history.history["loss"], file)
+    """
+    workspace.train(source, "--workers 1 --servers 1 --mode fedavg")
+    recorded = [event["loss"] for event in workspace.events("applied")]
+    assert recorded == pytest.approx(workspace.json("losses.json"))

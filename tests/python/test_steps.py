@@ -39,6 +39,18 @@ def test_the_recorded_loss_is_that_of_the_whole_step(workspace, way):
     assert {event["loss"] for event in workspace.events("progress")} - {None} == {4}
 
 
+@pytest.mark.parametrize("flags", ["--mode fedavg", "--mode diloco --sync-every 2 --in-flight 2"])
+def test_a_push_of_local_steps_records_their_mean_loss(workspace, flags):
+    source = """
+    import numpy as np, windlass
+    run = windlass.join({"w": np.zeros(200, np.float32)}, examples=4)
+    for examples, loss in (3, 1), (1, 5), (2, 10), (2, 20):
+        run.share(run.arrays(), examples=examples, loss=loss)
+    """
+    workspace.train(source, f"--workers 1 --servers 1 {flags}")
+    assert [event["loss"] for event in workspace.events("applied")] == [2, 15]
+
+
 def play(events, counts_each_optimizer=True):
     """Returns the examples and loss of each step, and what each backward pass could report in advance.
 

@@ -43,6 +43,8 @@ class Replica(abc.ABC):
     rounds_parameters = False
     # Whether the script keeps its own arrays, and sees what `write` has written only at the end of a step.
     is_copy = False
+    # Whether each step reports the mean loss of its epoch so far, instead of its own.
+    has_running_loss = False
     # The embedding tables, whose rows are not among the tensors.
     tables = Tables({})
 

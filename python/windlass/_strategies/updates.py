@@ -39,7 +39,7 @@ class Updates(Pushing):
         self.base = self.values
         # Local progress since the last push.
         self._local_steps, self._local_examples, self._last_sync = 0, 0, time.monotonic()
-        self._loss: float | None = None
+        self._loss_sum, self._loss_examples = 0.0, 0
         self._background_push: threading.Thread | None = None
         # The digests of unchanged buffers and frozen parameters, or None before the first pull.
         self._constants: dict[str, str] | None = None
@@ -126,7 +126,11 @@ class Updates(Pushing):
         self._local_steps += 1
         # Within an epoch, a step without examples is a second optimizer's step on the same batch.
         self._local_examples += examples if self.progress.is_in_epoch else max(examples, 1)
-        self._loss = loss
+        if loss is not None and self.replica.has_running_loss:
+            self._loss_sum, self._loss_examples = loss, 1
+        elif loss is not None:
+            self._loss_sum += float(loss) * max(examples, 1)
+            self._loss_examples += max(examples, 1)
         if self._takes_local_steps:
             self.client.step_alone()
         self._check_epoch_length()
@@ -179,11 +183,13 @@ class Updates(Pushing):
         self._compute_delta(local)
         self._before_push()
         examples, self._local_steps, self._local_examples = self._local_examples, 0, 0
+        loss = self._loss_sum / self._loss_examples if self._loss_examples else None
+        self._loss_sum, self._loss_examples = 0.0, 0
         if self._syncs_in_background and not is_last:
-            self._background_push = threading.Thread(target=self._push_in_background, args=(examples,))
+            self._background_push = threading.Thread(target=self._push_in_background, args=(examples, loss))
             self._background_push.start()
         else:
-            self._push([self._delta], examples, self._loss)
+            self._push([self._delta], examples, loss)
             self.load_pulled()
         self._after_pull()
         self._last_sync = time.monotonic()
@@ -231,9 +237,9 @@ class Updates(Pushing):
             for place in (places[name] for name in replaced if name not in constants):
                 self._delta[place] += current[place] - self.base[place]
 
-    def _push_in_background(self, examples: int) -> None:
+    def _push_in_background(self, examples: int, loss: float | None) -> None:
         try:
-            self._push([self._delta], examples, self._loss, in_background=True)
+            self._push([self._delta], examples, loss, in_background=True)
         except WindlassError as error:
             # The next call to the client raises an error in the training thread.
             print(f"error: {error}", file=sys.stderr)

@@ -22,6 +22,8 @@ _SEED_STRIDE = 2_654_435_761
 class KerasReplica(Replica):
     """The weights of a built model."""
 
+    has_running_loss = True
+
     def __init__(self, model: Any, earlier: Replica | None) -> None:
         self.model, self.optimizers = model, _optimizers(model)
         weights = model.weights

@@ -151,14 +151,9 @@ def _check(request: Request) -> None:
     if request.buffers not in ("mean", "own"):
         raise refused(f"join() got buffers={request.buffers!r}", hint='use "mean" or "own"')
     if not all(isinstance(model, nn.Module) for model in request.models):
-        raise refused(
-            "the first argument of join() is not a module", hint="pass a module or a list of modules"
-        )
+        raise refused("the first argument of join() is not a module", hint="pass one, or a list of them")
     if not request.optimizers or not all(isinstance(o, Optimizer) for o in request.optimizers):
-        raise refused(
-            "the second argument of join() is not an optimizer",
-            hint="pass an optimizer or a list of optimizers",
-        )
+        raise refused("the second argument of join() is not an optimizer", hint="pass one, or a list of them")
     has_statistics = any(b.is_floating_point() for model in request.models for b in model.buffers())
     if request.evaluate is not None and request.buffers == "own" and has_statistics:
         raise refused(
