@@ -36,6 +36,8 @@ def test_collectives_agree_with_gloo(workspace, size, flags, repetitions):
         assert len({name.split()[0] for name in supported}) == kinds
         assert len(supported) > fraction * len(expected)
         for name in supported:
+            if torch.__version__ < "2.8" and name.startswith("reduce_scatter") and " SUM " not in name:
+                continue  # This version of gloo ignores the operation, and returns the sum.
             for ours, theirs in zip(found[name], expected[name], strict=True):
                 # Only the order of three rounded operations may differ.
                 is_rounded = size > 2 and re.search("(float|complex).* (SUM|AVG|PRODUCT)", name)
