@@ -150,7 +150,9 @@ fn with_servers_that_go_down_sync_and_rounds_end_as_if_nothing_had_happened() {
 fn a_full_disk_costs_checkpoints_and_not_the_run() {
     for (mode, optimizer, clients) in trainings() {
         for seed in seeds(10) {
-            let full = Fault { at: 100, what: What::StuckDisk(3_000_000) };
+            // The disk must be full when a checkpoint is due, and rounds take longer than steps.
+            let lasts_us = if clients.is_some() { 9_000_000 } else { 3_000_000 };
+            let full = Fault { at: 100, what: What::StuckDisk(lasts_us) };
             let quiet = Config { servers: 2, clients, ..run(seed, mode.clone(), optimizer) };
             // What has failed is tried again after some time, in which the run goes on.
             let compute = Compute { mean: 1_500_000, ..quiet.compute };

@@ -55,9 +55,20 @@ fn disturbed(servers: u32, flags: &str, seed: u64, (faults, cuts): (Faults, [Dur
         assert!(worker.stderr.contains("rejoining"), "a silent connection is given up: {}", worker.stderr);
     }
     assert_eq!(finished.counts.len(), servers as usize);
+    assert!(
+        finished.counts.iter().all(|counts| counts.passed > 0 && counts.cut > 0),
+        "{:?}",
+        finished.counts
+    );
+    finished
+}
+
+/// Also checks that every kind of fault has happened, which the small probabilities of [`drawn`] do not ensure.
+fn over_bad_network(servers: u32, flags: &str, seed: u64) -> Finished {
+    let finished = disturbed(servers, flags, seed, bad());
     for counts in &finished.counts {
-        let &Counts { passed, dropped, duplicated, reordered, cut } = counts;
-        assert!([passed, dropped, duplicated, reordered, cut].iter().all(|&n| n > 0), "{counts:?}");
+        let &Counts { dropped, duplicated, reordered, .. } = counts;
+        assert!([dropped, duplicated, reordered].iter().all(|&n| n > 0), "{counts:?}");
     }
     finished
 }
@@ -77,14 +88,14 @@ fn sync_ends_in_the_same_bytes() {
     // meanwhile.
     for flags in [SYNC.to_owned(), format!("{SYNC} --pull-codec bf16 --no-overlap")] {
         let good = ByHand::start(1, 2, &flags, None).finish();
-        let bad = disturbed(1, &flags, 1, bad());
+        let bad = over_bad_network(1, &flags, 1);
         assert_eq!(model(&good.run), model(&bad.run), "{flags}");
     }
 }
 
 #[test]
 fn async_counts_every_push_once() {
-    check_async(&disturbed(2, ASYNC, 2, bad()));
+    check_async(&over_bad_network(2, ASYNC, 2));
 }
 
 mod slow {
