@@ -156,6 +156,23 @@ def test_the_last_local_steps_of_an_unmodified_script_count(workspace):
     assert workspace.model()["weight"].item() == 11
 
 
+@pytest.mark.parametrize(("kept", "names"), [("None", ["weight"]), ("optimizer", ["0.weight", "1.weight"])])
+def test_an_unmodified_script_is_warned_if_its_earlier_model_is_saved_too(workspace, kept, names):
+    workspace.write(f"""
+    import torch
+    for _ in range(2):
+        model = torch.nn.Linear(1, 1, bias=False)
+        optimizer = torch.optim.SGD(model.parameters(), lr=1)
+        for x in torch.utils.data.DataLoader(torch.ones(4, 1)):
+            model(x).sum().backward(); optimizer.step()
+        kept = {kept}
+    """)
+    launcher = "windlass train --run-dir run --workers 1 --"
+    done = workspace.run(*launcher.split(), torch_python(), "-m", "windlass", "script.py")
+    assert sorted(workspace.model()) == names
+    assert ("an earlier optimizer still exists" in done.stderr) == (len(names) == 2)
+
+
 @pytest.mark.parametrize(
     ("optimizer", "share"),
     [

@@ -123,9 +123,14 @@ class Automatic(Joined):
         # The optimizers of earlier trainings may be garbage that would be collected at different times.
         gc.collect()
         optimizers = _registry.optimizers()
-        self.begin(
-            Request(_modules_of(optimizers), optimizers, None if loader is None else _counterpart(loader))
-        )
+        modules = _modules_of(optimizers)
+        if new != optimizers and len(modules) > len(_modules_of(new)) > 0:
+            warn(
+                "an earlier optimizer still exists, so its model is synchronized and saved with the new one, "
+                "and the names in model.safetensors start with `0.`, `1.` and so on",
+                hint="if that model is finished, delete its optimizer and scheduler before the next training",
+            )
+        self.begin(Request(modules, optimizers, None if loader is None else _counterpart(loader)))
 
 
 def _may_train(loader: DataLoader[Any]) -> bool:
