@@ -45,10 +45,7 @@ struct Flags {
 fn main() -> anyhow::Result<()> {
     windlass_process::settle();
     let flags = Flags::parse();
-    let cores = match flags.cores {
-        Some(cores) => cores,
-        None => std::thread::available_parallelism()?.get(),
-    };
+    let cores = flags.cores.unwrap_or(std::thread::available_parallelism()?.get());
     let before = Ticks::now();
     let mut rows = Vec::new();
     for number in 0..flags.measurements {

@@ -41,9 +41,8 @@ class Average(Strategy):
         self.tables = TableSharing(self, self.peers)
         self._checkpoints = checkpoint.Checkpoints(self, self.peers)
         self._mean = np.empty(0, np.float32)
-        # The weight of an exchange in place, and the metrics that are held back while it lasts.
+        # The weight of an exchange in place.
         self._weight = 0.0
-        self._deferred_metrics: dict[str, float] | None = None
         self._exchanges = 0
         self._begins_step = True
         self._has_seen_nan = False
@@ -117,12 +116,6 @@ class Average(Strategy):
         if deferred:
             self.log(deferred)
         return self._receive(*result)
-
-    def log(self, metrics: dict[str, float]) -> None:
-        if self._deferred_metrics is None:
-            super().log(metrics)
-        else:
-            self._deferred_metrics |= metrics
 
     def _header(self, gradients: Sequence[Flat], weight: float, settings: bytes) -> bytes:
         first = _hash_unless_zero(gradients) if self._exchanges == 0 else 0

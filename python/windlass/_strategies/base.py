@@ -48,6 +48,8 @@ class Strategy(abc.ABC):
         # The tensors that it has loaded then, or None for all of them.
         self._loaded_names: set[str] | None = None
         self._is_prepared = False
+        # Metrics that are held back while gradients are sent during a backward pass. None at all other times.
+        self._deferred_metrics: dict[str, float] | None = None
         # The result of a training that has ended before the script. The script's further steps are undone.
         self._stopped_at: Named | None = None
 
@@ -137,7 +139,9 @@ class Strategy(abc.ABC):
 
     def log(self, metrics: dict[str, float]) -> None:
         """Reports custom metrics."""
-        if not self.is_over and self.progress.target is None:
+        if self._deferred_metrics is not None:
+            self._deferred_metrics |= metrics
+        elif not self.is_over and self.progress.target is None:
             self.client.log(metrics)
 
     def finish(self) -> None:

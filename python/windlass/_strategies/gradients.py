@@ -20,8 +20,6 @@ class Gradients(Pushing):
         self._parameters = [name for name in self.variables.names if name not in self.variables.statistics]
         # The values that the replica was last given. Unlike `values`, they follow an assignment.
         self._base = self.values
-        # Metrics that are held back while a push overlaps with a backward pass. None at all other times.
-        self._deferred_metrics: dict[str, float] | None = None
 
     def load_pulled(self) -> None:
         super().load_pulled()
@@ -78,12 +76,6 @@ class Gradients(Pushing):
         self._stop_if_asked()
         if deferred:
             self.log(deferred)
-
-    def log(self, metrics: dict[str, float]) -> None:
-        if self._deferred_metrics is None:
-            super().log(metrics)
-        else:
-            self._deferred_metrics |= metrics
 
     def _push_remainder(self) -> None:
         if self._deferred_metrics is not None:
