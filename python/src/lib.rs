@@ -346,12 +346,12 @@ impl Client {
         lr: f32,
     ) -> PyResult<()> {
         let gradient = gradient.as_slice()?;
-        self.call(py, |Joined { overlapped, client, .. }| {
-            if overlapped.is_none() && client.plan().training.overlap {
-                let work = client.batch(examples, f32::NAN);
-                *overlapped = Some(OverlappedPush::begin(client, work, Some(lr))?);
+        self.call(py, |joined| {
+            if joined.overlapped.is_none() && joined.client.plan().training.overlap {
+                let work = joined.batch(examples, f32::NAN);
+                joined.overlapped = Some(OverlappedPush::begin(&mut joined.client, work, Some(lr))?);
             }
-            if let Some(push) = overlapped {
+            if let Some(push) = &mut joined.overlapped {
                 push.send_from(variable, gradient);
             }
             Ok(())
@@ -380,13 +380,12 @@ impl Client {
             self.timeline.goes_behind();
         }
         self.call(py, |joined| {
-            let overlapped = joined.overlapped.take();
+            let (overlapped, own) = (joined.overlapped.take(), joined.batch(examples, loss));
             joined.push(examples, (&self.pace, in_background), |client| {
                 if let (Some(push), [gradient]) = (overlapped, &pieces[..]) {
                     return push.end(client, gradient, values).map(step);
                 }
-                let of_client = ClientId(of_client.unwrap_or(client.worker().0));
-                let work = Work { client: of_client, examples, work: examples.into(), loss };
+                let work = of_client.map_or(own, |id| Work { client: ClientId(id), examples, ..own });
                 client.push_pull_shared(&lent, (work, lr), values).map(step)
             })
         })

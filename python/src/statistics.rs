@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use windlass_common::ids::Step;
 use windlass_common::wire::{CallWork, WorkerReport};
-use windlass_worker::client::{BlockingClient, ClientError, InPlaceReduce, OverlappedPush};
+use windlass_worker::client::{BlockingClient, ClientError, InPlaceReduce, OverlappedPush, Work};
 use windlass_worker::emulation::{Begun, Emulation};
 
 /// Pads a script's steps to the duration that `--step-time` specifies.
@@ -61,6 +61,8 @@ pub(crate) struct Joined {
     pub(crate) client: BlockingClient,
     steps: u64,
     work: u64,
+    /// The weight of the latest push.
+    weight: u32,
     /// When the first pull and the latest push completed.
     pub(crate) began: Option<Instant>,
     ended: Instant,
@@ -79,6 +81,7 @@ impl Joined {
             client,
             steps: 0,
             work: 0,
+            weight: 1,
             began,
             ended,
             waited,
@@ -141,6 +144,12 @@ impl Joined {
         self.began = self.began.map(|began| began + now.saturating_duration_since(self.ended.max(began)));
         self.ended = now;
         pace.lock().begin();
+    }
+
+    /// Describes a push. One without new examples, such as a second optimizer's, has the weight of the previous push.
+    pub(crate) fn batch(&mut self, examples: u32, loss: f32) -> Work {
+        self.weight = if examples == 0 { self.weight } else { examples };
+        Work { examples: self.weight, ..self.client.batch(examples, loss) }
     }
 
     /// Runs a push and updates the statistics. A background push does not count as waiting.

@@ -51,6 +51,23 @@ def test_a_push_of_local_steps_records_their_mean_loss(workspace, flags):
     assert [event["loss"] for event in workspace.events("applied")] == [2, 15]
 
 
+def test_a_second_optimizer_weighs_the_batch_like_the_first_and_does_not_count_it_again(workspace):
+    source = """
+    import torch, windlass.torch
+    model = torch.nn.ParameterDict({"a": torch.zeros(1), "b": torch.zeros(1)})
+    optimizers = [torch.optim.SGD([parameter], lr=1) for parameter in model.values()]
+    data = torch.tensor([[1.0, 1.0, 1.0], [5.0]][windlass.rank()])
+    loader = torch.utils.data.DataLoader(data, batch_size=3)
+    for x in windlass.torch.join(model, optimizers, loader, share="updates", partition=False):
+        (-(model.a + model.b) * x.mean()).backward()
+        for optimizer in optimizers:
+            optimizer.step()
+    """
+    workspace.train(source, "--workers 2 --servers 1")
+    assert workspace.model() == {"a": 2, "b": 2}
+    assert workspace.summary()["examples"] == 4
+
+
 def play(events, counts_each_optimizer=True):
     """Returns the examples and loss of each step, and what each backward pass could report in advance.
 

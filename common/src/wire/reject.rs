@@ -104,8 +104,8 @@ pub enum Reject {
     /// A push counts at most 2^24 examples, since larger numbers are not exact in f32.
     #[error("the push has {found} examples, over the limit of {most}")]
     TooManyExamples { found: u32, most: u32 },
-    /// The push says that it took no work, or too much. Count the examples computed.
-    #[error("the push reports {found} computed examples, expected 1 to {most}")]
+    /// The push reports too many computed examples.
+    #[error("the push reports {found} computed examples, over the limit of {most}")]
     WrongWork { found: u64, most: u64 },
     /// The push came before all planned processes had joined. Pull first.
     #[error("step 0 cannot start until all processes have joined")]

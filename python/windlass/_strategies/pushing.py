@@ -273,7 +273,7 @@ class Pushing(Strategy):
                 self.connection.diverge(f"the update of worker {self.launcher.rank} is not finite")
             discard_update(self.client, self.client.worker(), self.launcher.is_site)
             return self._record_step(self.client.pull(self.values))
-        examples = min(max(examples, 1), _EXAMPLES_PER_PUSH_MAX)
+        examples = min(examples, _EXAMPLES_PER_PUSH_MAX)
         loss = math.nan if loss is None else float(loss)
         self._record_step(self.client.push_pull(pieces, examples, loss, self.values, None, lr, in_background))
 

@@ -37,11 +37,13 @@ class StepTracker:
         """Adds examples to the step in progress."""
         self.examples = (self.examples or 0) + examples
 
+    def peek_examples(self) -> int:
+        """Returns the examples that have not been reported. Without a loader, each step counts as one."""
+        return 1 if self.examples is None else self.examples
+
     def take_examples(self) -> int:
-        """Returns the examples since the last call. Without a loader, each step counts as one."""
-        if self.examples is None:
-            return 1
-        examples, self.examples = self.examples, 0
+        """Like `peek_examples`, but marks them as reported."""
+        examples, self.examples = self.peek_examples(), None if self.examples is None else 0
         return examples
 
     def before_backward(self) -> None:

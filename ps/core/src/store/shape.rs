@@ -54,7 +54,7 @@ impl Shape {
         if push.examples > BATCH_MAX {
             return Err(Reject::TooManyExamples { found: push.examples, most: BATCH_MAX });
         }
-        if push.work == 0 || push.work > WORK_MAX {
+        if push.work > WORK_MAX {
             return Err(Reject::WrongWork { found: push.work, most: WORK_MAX });
         }
         Ok(())

@@ -97,7 +97,7 @@ class GradientsTraining(Training):
     def _send_from(self, parameter: int) -> None:
         lr = self._hyperparameters.current_lr()
         self._begin_overlapped_push(lr)
-        self.strategy.push_from(parameter, self._flat, self.steps.examples or 1, lr)
+        self.strategy.push_from(parameter, self._flat, self.steps.peek_examples(), lr)
 
     def _begin_overlapped_push(self, lr: float) -> None:
         if self._overlapped_lr is None:
