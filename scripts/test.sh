@@ -15,6 +15,7 @@
 #   python         pytest against the installed wheel: the API, the examples, the docs and the scripts
 #   mutations      (--ci) breaks one rule of the cores at a time, which a test must notice
 #   clusters       (--ci) the Slurm, Kubernetes and tuning examples in network namespaces; with --all also Ray
+#   sweeps         (--all) the Python tests marked `slow`
 #   s3             (--all) checkpoints on a local S3 server
 #   pytorch        (--all) the contract tests on the oldest and newest supported versions of PyTorch
 #   upgrade        (--all) completes studies that a released version has begun
@@ -50,7 +51,7 @@ for argument in "$@"; do
         *) parts="$parts $argument" ;;
     esac
 done
-quick_parts="lint rust hunt python" ci_parts="mutations clusters" all_parts="s3 pytorch upgrade"
+quick_parts="lint rust hunt python" ci_parts="mutations clusters" all_parts="sweeps s3 pytorch upgrade"
 contains() { [[ " $1 " == *" $2 "* ]]; }
 for part in $parts; do
     contains "$quick_parts $ci_parts $all_parts" "$part" || usage_error "unknown argument \`$part\`"
@@ -86,7 +87,7 @@ background low_priority_steps
 if selected rust; then rust_tests; fi
 await install_dependencies
 if selected lint; then lint_python_and_shell; fi
-if selected python; then python_tests; fi
+if selected python sweeps; then python_tests; fi
 if selected clusters; then cluster_tests; fi
 if selected s3; then s3_tests; fi
 if selected pytorch; then pytorch_version_tests; fi

@@ -1,4 +1,4 @@
-# The parts `python`, `pytorch` and `upgrade` of scripts/test.sh.
+# The parts `python`, `sweeps`, `pytorch` and `upgrade` of scripts/test.sh.
 # shellcheck shell=bash
 
 # install_wheel ENVIRONMENT: packages the programs that are already built, and installs the wheel.
@@ -23,12 +23,13 @@ run_pytest() {
 python_tests() {
     local arguments=(python)
     needs "python: pytest" "$programs_step" "setup: target/python" || return 0
-    step "python: build and install the wheel" install_wheel python
-    needs "python: pytest" "python: build and install the wheel" || return 0
+    step "build: the wheel" install_wheel python
+    needs "python: pytest" "build: the wheel" || return 0
     if "$ci"; then arguments+=(--ci); fi
-    if "$all"; then arguments+=(--all); fi
+    if "$all"; then arguments+=(--all -m "not slow"); fi
     "$quick" || arguments+=(-m ci)
-    step "python: pytest" run_pytest "${arguments[@]}"
+    if selected python; then step "python: pytest" run_pytest "${arguments[@]}"; fi
+    if selected sweeps; then step "sweeps: pytest" run_pytest python --all -m slow; fi
 }
 
 # with_pytorch VERSION PYTEST_ARGUMENT...: runs the contract tests and these others. The environment takes several

@@ -18,7 +18,7 @@ fi
 
 build() {
     local targets=(--lib --bins --examples)
-    if "$all" && selected rust python clusters s3 pytorch upgrade; then
+    if "$all" && selected rust python clusters sweeps s3 pytorch upgrade; then
         step "build: release" cargo build "${workspace[@]}" "${targets[@]}" --release --target-dir "$target/optimized" \
             --exclude windlass-benches --features windlass/object-store
     fi

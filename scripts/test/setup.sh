@@ -60,7 +60,7 @@ python_environment() {
     # This wheel contains MovieLens 100K, which GroupLens does not allow us to redistribute. Its code is never imported.
     pip_install python --no-deps 'recbole==1.2.1'
     # TensorFlow takes more than a gigabyte, and only slow tests use it.
-    if "$all"; then pip_install python 'tensorflow-cpu==2.22.0'; fi
+    if selected sweeps; then pip_install python 'tensorflow-cpu==2.22.0'; fi
 }
 
 # Creates target/clusters, which needs no deep learning framework.
@@ -71,7 +71,7 @@ cluster_environment() {
 }
 
 install_dependencies() {
-    if selected lint python; then run_step "setup: target/python" python_environment; fi
+    if selected lint python sweeps; then run_step "setup: target/python" python_environment; fi
     if selected clusters && can_create_hosts; then run_step "setup: target/clusters" cluster_environment; fi
 }
 

@@ -89,7 +89,7 @@ def parts(names):
 
 QUICK = {"lint", "rust", "hunt", "python"}
 CI = QUICK | {"mutations", "clusters"}
-ALL = CI | {"s3", "pytorch", "upgrade"}
+ALL = CI | {"sweeps", "s3", "pytorch", "upgrade"}
 
 
 @pytest.mark.parametrize(("flags", "expected"), [([], QUICK), (["--ci"], CI), (["--all"], ALL)])
@@ -149,7 +149,7 @@ def test_a_failure_hides_no_other_result(clone, call, failed):
 
 def test_a_step_fails_at_its_first_failing_command(clone):
     code, results = clone.run("python", FAIL="python -m hatchling*")
-    assert (code, results["FAILED"]) == (1, ["python: build and install the wheel"])
+    assert (code, results["FAILED"]) == (1, ["build: the wheel"])
     assert results["skipped"] == ["python: pytest"] and "-m pytest" not in clone.calls()
 
 
