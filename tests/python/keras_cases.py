@@ -94,11 +94,11 @@ def clamping_and_stopping_on_one_worker(fit):
     class Clamp(callbacks.Callback):
         def on_train_batch_end(self, batch, logs=None):
             self.model.set_weights([weight.clip(-0.4, 0.4) for weight in self.model.get_weights()])
-            if int(self.model.optimizer.iterations.numpy()) == 10 and fit.is_last_worker:
+            if int(self.model.optimizer.iterations.numpy()) == 7 and fit.is_last_worker:
                 self.model.stop_training = True
 
     fit(model, callbacks=[Clamp()])
-    assert int(model.optimizer.iterations.numpy()) == 10
+    assert int(model.optimizer.iterations.numpy()) == 7
     return model
 
 

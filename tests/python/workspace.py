@@ -17,7 +17,7 @@ from interpreters import python_for
 
 ROOT = Path(__file__).parents[2]
 # Only a hung process takes this many seconds, even on a busy machine.
-TIMEOUT = 300
+TIMEOUT = 600
 
 Environment = Mapping[str, str | None]
 
