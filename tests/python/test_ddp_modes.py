@@ -307,3 +307,19 @@ def test_fedavg_warns_if_it_cannot_see_where_an_epoch_ends(workspace, loops, war
     source = f"{COUNTING}\nfrom itertools import *\nloader = torch.utils.data.DataLoader(range(4))\n{loops}"
     done = ranks.train(workspace, source, "--workers 2 --mode fedavg")
     assert warning in done.stderr if warning else "warning" not in done.stderr
+
+
+@pytest.mark.parametrize(("steps", "expected"), [("2", 12), ("2 - index % 2", 9), ("1 + (index == 3)", None)])
+def test_a_round_includes_all_steps_on_its_last_batch(workspace, steps, expected):
+    # A step adds 1 on rank 0, which has 12 examples, and 3 on rank 1, which has 4.
+    loop = f"""
+loader = torch.utils.data.DataLoader(range([12, 4][rank]), batch_size=[3, 1][rank])
+for epoch in range(2):
+    for index, _ in enumerate(loader):
+        train(range({steps}))
+"""
+    done = ranks.train(workspace, COUNTING + loop, "--workers 2 --mode fedavg")
+    assert ("keeps training after" in done.stderr) == (expected is None)
+    if expected is not None:
+        assert (workspace.summary()["steps"], workspace.summary()["examples"]) == (2, 32)
+        assert workspace.model()["weight"].item() == 2 * expected

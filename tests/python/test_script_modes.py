@@ -294,15 +294,24 @@ def test_frozen_parameters_that_only_rank_0_loads_reach_every_worker(workspace):
 @pytest.mark.parametrize(
     "flags",
     [
-        "--mode fedasync",
         "--mode fedavg --optimizer fedadam",
         "--mode diloco --sync-every 5 --pull-codec bf16 --push-codec int8",
     ],
 )
 def test_frozen_parameters_stay_exact(workspace, flags):
-    # fedasync reconstructs a client's model from a difference, which rounds the loaded weights.
-    tolerance = 1e-7 if "fedasync" in flags else 0
-    run_frozen(workspace, "if steps == 0: model.frozen.load_state_dict(pretrained)", flags, tolerance)
+    run_frozen(workspace, "if steps == 0: model.frozen.load_state_dict(pretrained)", flags)
+
+
+@pytest.mark.parametrize("loading_ranks", [[0], [0, 1]])
+def test_a_stale_push_in_fedasync_does_not_undo_a_load(workspace, loading_ranks):
+    # Worker 1 pushes once before worker 0 loads, and its second push is from a pull before that load.
+    edit = f"""import os, time
+        open(f"at-{{windlass.rank()}}-{{steps}}", "w").close()
+        awaited = {{(0, 0): "at-1-11", (1, 12): "at-0-1"}}.get((windlass.rank(), steps), ".")
+        while not os.path.exists(awaited): time.sleep(0.01)
+        if steps == 0 and windlass.rank() in {loading_ranks}: model.frozen.load_state_dict(pretrained)"""
+    # Mixing a number with itself can round it.
+    run_frozen(workspace, edit, "--mode fedasync", tolerance=1e-7)
 
 
 @pytest.mark.slow

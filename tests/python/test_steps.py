@@ -68,6 +68,32 @@ def test_a_second_optimizer_weighs_the_batch_like_the_first_and_does_not_count_i
     assert workspace.summary()["examples"] == 4
 
 
+REPEATED_BATCHES = """
+import torch, windlass.torch
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
+loader = torch.utils.data.DataLoader(torch.ones(4, 1), batch_size=3)
+loader = windlass.torch.join(model, optimizer, loader, share="{share}")
+for x in {batches}:
+    for loss in {losses}:
+        (0 * model(x).sum() + loss).backward()
+        optimizer.step()
+"""
+
+
+def test_the_loss_of_a_second_step_has_the_weight_of_its_batch(workspace):
+    source = REPEATED_BATCHES.format(share="updates", batches="loader", losses=[1, 3])
+    workspace.train(source, "--workers 1 --servers 1 --mode fedavg")
+    assert [event["loss"] for event in workspace.events("applied")] == [2]
+
+
+@pytest.mark.parametrize("share", ["updates", "gradients"])
+def test_steps_after_the_loader_has_ended_count_as_one_example(workspace, share):
+    source = REPEATED_BATCHES.format(share=share, batches="list(loader)", losses=[1])
+    workspace.train(source, "--workers 1 --servers 1")
+    assert [(event["examples"], event["work"]) for event in workspace.events("applied")] == [(1, 1)] * 2
+
+
 def play(events, counts_each_optimizer=True):
     """Returns the examples and loss of each step, and what each backward pass could report in advance.
 

@@ -53,7 +53,7 @@ class Gradients(Pushing):
         """Sends a flat gradient early, from `variable` onward. `push` with the same buffer completes it."""
         if self._stopped_at is None:
             self._deferred_metrics = self._deferred_metrics or {}
-            self.client.push_from(variable, gradient, examples, lr)
+            self.client.push_from(variable, gradient, self._counted(examples), lr)
 
     def push(
         self, gradients: Mapping[str, Flat] | Flat, examples: int, lr: float, loss: float | None
@@ -71,7 +71,7 @@ class Gradients(Pushing):
         (pieces, lr), deferred = self._pending, self._deferred_metrics
         self._pending, self._deferred_metrics = ([], lr), None
         self._before_push()
-        self._push(pieces, examples, loss, lr)
+        self._push(pieces, self._counted(examples), loss, lr)
         self.load_pulled()
         self._stop_if_asked()
         if deferred:

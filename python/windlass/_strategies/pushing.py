@@ -253,6 +253,10 @@ class Pushing(Strategy):
                 raise refused(f"{name} was frozen at join(), so the servers do not store it", hint=hint)
             self._frozen.remove(name)
 
+    def _counted(self, examples: int) -> int:
+        """Within an epoch, a step without examples repeats a batch. Elsewhere, its batch is unknown."""
+        return examples if self.progress.is_in_epoch else max(examples, 1)
+
     def _before_push(self) -> None:
         """Records the script's position, so that the record exists if the push counts."""
         position = self.progress.next_position()

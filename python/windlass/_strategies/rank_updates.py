@@ -36,6 +36,9 @@ class RankUpdates(Updates):
     def _check_epoch_length(self) -> None:
         """The adapter finds the end of each epoch."""
 
+    def _counted(self, examples: int) -> int:
+        return examples
+
     def _before_push(self) -> None:
         # A push would wait forever for a rank that is in one of the script's collectives. A barrier fails.
         if self.launcher.is_lockstep and not self._is_finishing:

@@ -39,7 +39,7 @@ class Updates(Pushing):
         self.base = self.values
         # Local progress since the last push.
         self._local_steps, self._local_examples, self._last_sync = 0, 0, time.monotonic()
-        self._loss_sum, self._loss_examples = 0.0, 0
+        self._loss_sum, self._loss_examples, self._batch_size = 0.0, 0, 1
         self._background_push: threading.Thread | None = None
         # The digests of unchanged buffers and frozen parameters, or None before the first pull.
         self._constants: dict[str, str] | None = None
@@ -113,24 +113,22 @@ class Updates(Pushing):
     def _rebase(self, names: Collection[str]) -> Flat:
         """Measures the next update of these variables from their current values. Returns the flat model."""
         local, places = self.variables.pack(self.replica, self._delta), self.variables.places
-        # fedasync mixes whole models, which it reconstructs from the parameters that it sent.
-        if self.launcher.mode != "fedasync":
-            self.base = self.base.copy()
-            for name in names:
-                self.base[places[name]] = local[places[name]]
-            if self._constants:
-                self._constants |= self._digests(self._frozen.intersection(names, self._constants))
+        self.base = self.base.copy()
+        for name in names:
+            self.base[places[name]] = local[places[name]]
+        if self._constants:
+            self._constants |= self._digests(self._frozen.intersection(names, self._constants))
         return local
 
     def _after_step(self, examples: int, loss: float | None) -> None:
         self._local_steps += 1
-        # Within an epoch, a step without examples is a second optimizer's step on the same batch.
-        self._local_examples += examples if self.progress.is_in_epoch else max(examples, 1)
+        self._local_examples += self._counted(examples)
+        self._batch_size = self._counted(examples) or self._batch_size
         if loss is not None and self.replica.has_running_loss:
             self._loss_sum, self._loss_examples = loss, 1
         elif loss is not None:
-            self._loss_sum += float(loss) * max(examples, 1)
-            self._loss_examples += max(examples, 1)
+            self._loss_sum += float(loss) * self._batch_size
+            self._loss_examples += self._batch_size
         if self._takes_local_steps:
             self.client.step_alone()
         self._check_epoch_length()

@@ -54,6 +54,13 @@ impl Bases {
         self.sent.retain(|&worker, _| is_kept(worker));
     }
 
+    /// Makes the pushes in progress count from these parameters. Their staleness stays the same.
+    pub(super) fn replace(&mut self, assigned: &Snapshot) {
+        for (_, base) in self.sent.values_mut().flatten() {
+            base.version = std::mem::replace(base, assigned.clone()).version;
+        }
+    }
+
     /// Keeps no values.
     pub(super) fn clear(&mut self) {
         self.sent.clear();

@@ -12,6 +12,7 @@ use windlass_common::ids::{Version, WorkerId};
 use windlass_common::wire::{Fetch, PublicationId, Reject, StateSize, WorkCounts};
 
 use super::{Effect, Reply, Shard};
+use crate::rules::Apply;
 use crate::store::{Made, PushedGradient, SliceValues};
 use crate::{SessionId, Time};
 
@@ -144,6 +145,10 @@ impl<B: PushedGradient> Shard<B> {
         state: Option<ScriptState>,
     ) {
         self.store.assign(slices, self.store.version().next());
+        if let Apply::Mix { .. } = self.apply {
+            // Otherwise, a stale push would mix the replaced parameters back in.
+            self.bases.replace(&self.store.snapshot(self.open, self.made).values_alone());
+        }
         self.publications.last = publication;
         self.publications.assignments += 1;
         if let Some(state) = state {

@@ -25,8 +25,12 @@ class _Epoch:
     # The batches that the script loads before it needs them, as Accelerate does. The first step shows this.
     lookahead: int | None = None
     uncounted_examples: int = 0
-    # The number of backward passes when the epoch ended.
-    ended_after: int | None = None
+    steps_since_request: int = 0
+    has_ended: bool = False
+
+    @property
+    def is_at_last_batch(self) -> bool:
+        return self.length is not None and self.requests - (self.lookahead or 0) >= self.length
 
 
 class Loaders:
@@ -38,6 +42,8 @@ class Loaders:
         self._steps, self._on_epoch_end, self._on_unclear_epoch = steps, on_epoch_end, on_unclear_epoch
         self._read: _Epoch | None = None
         self._trained: _Epoch | None = None
+        # The most steps that the script has taken on one batch. A GAN takes two.
+        self._steps_per_batch = 1
         _patches.LOADER_NEXT.install(self._next_batch)
 
     def _next_batch(self, fetch: Callable[..., Any], iterator: LoaderIterator) -> Any:
@@ -53,19 +59,26 @@ class Loaders:
         """Whether the script has trained on a loader."""
         return self._trained is not None
 
+    @property
+    def is_in_epoch(self) -> bool:
+        """Whether the script is training on a batch that it has just loaded."""
+        return self._trained is not None and not self._trained.has_ended
+
     def _on_request(self, iterator: LoaderIterator) -> _Epoch:
         dataset, yielded = position_of(iterator)
         # With persistent workers, one iterator serves all epochs.
         if yielded == 0 or not hasattr(iterator, _ATTRIBUTE):
             setattr(iterator, _ATTRIBUTE, _Epoch(id(dataset), length_of(iterator)))
             previous = self._trained
-            if previous is not None and previous.ended_after is None and previous.dataset_id == id(dataset):
+            if previous is not None and not previous.has_ended and previous.dataset_id == id(dataset):
                 self._on_unclear_epoch(
                     "an epoch that is cut short or has no length ends only when the next one begins"
                 )
                 self._end(previous)
         epoch: _Epoch = getattr(iterator, _ATTRIBUTE)
-        epoch.requests += 1
+        if epoch.steps_since_request and epoch.is_at_last_batch and not epoch.has_ended:
+            self._end(epoch)
+        epoch.requests, epoch.steps_since_request = epoch.requests + 1, 0
         self._read = epoch
         return epoch
 
@@ -77,17 +90,18 @@ class Loaders:
             epoch.backward_passes, epoch.uncounted_examples = epoch.backward_passes + 1, 0
 
     def after_step(self) -> None:
-        """Ends the epoch if this step has trained on its last batch."""
+        """Ends the epoch if this step is the last that its last batch can be expected to get."""
         if (epoch := self._trained) is None:
             return
         if epoch.lookahead is None:
             epoch.lookahead = max(epoch.requests - epoch.backward_passes, 0)
-        if epoch.ended_after is not None:
-            if epoch.backward_passes >= 2 * epoch.ended_after:
-                self._on_unclear_epoch("the script keeps training after its DataLoader has ended")
-        elif epoch.length is not None and epoch.requests - epoch.lookahead >= epoch.length:
+        epoch.steps_since_request += 1
+        self._steps_per_batch = max(self._steps_per_batch, epoch.steps_since_request)
+        if epoch.has_ended:
+            self._on_unclear_epoch("the script keeps training after the step that seemed to end an epoch")
+        elif epoch.is_at_last_batch and epoch.steps_since_request == self._steps_per_batch:
             self._end(epoch)
 
     def _end(self, epoch: _Epoch) -> None:
-        epoch.ended_after = epoch.backward_passes
+        epoch.has_ended = True
         self._on_epoch_end()

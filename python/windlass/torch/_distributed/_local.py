@@ -138,7 +138,7 @@ class LocalTrainer(Trainer):
                 f"{self._flag} pushes after each epoch, but the script uses no DataLoader",
                 hint=_SET_ROUND,
             )
-        self._strategy.after_step(examples, loss)
+        self._strategy.after_step(examples if self.loaders.is_in_epoch else max(examples, 1), loss)
 
     def _end_epoch(self) -> None:
         if self._strategy is not None:
