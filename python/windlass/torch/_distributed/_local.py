@@ -133,12 +133,12 @@ class LocalTrainer(Trainer):
 
     def _step(self, examples: int, loss: float | None) -> None:
         assert self._strategy is not None
-        if self._has_epoch_rounds and not self.loaders.is_training_on_one:
+        if (epoch := self.loaders.trained) is None and self._has_epoch_rounds:
             raise refused(
                 f"{self._flag} pushes after each epoch, but the script uses no DataLoader",
                 hint=_SET_ROUND,
             )
-        self._strategy.after_step(examples if self.loaders.is_in_epoch else max(examples, 1), loss)
+        self._strategy.after_step(examples if epoch and not epoch.has_ended else max(examples, 1), loss)
 
     def _end_epoch(self) -> None:
         if self._strategy is not None:
