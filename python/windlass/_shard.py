@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 from ._errors import refused, warn
 from ._runtime import _partition
 from ._runtime._launcher import rank, seed, worker_info, world_size
+from ._state._objects import is_instance
 
 Rows = NDArray[np.int64]
 
@@ -48,12 +49,6 @@ def shard(*arrays: Any, labels: Any = None) -> Any:
     if len(rows) < length:
         arrays = tuple(_select(array, rows, length) for array in arrays)
     return arrays if len(arrays) > 1 else arrays[0]
-
-
-def _is_a(value: Any, module: str, *names: str) -> bool:
-    """`isinstance` for classes of a library, which the script has imported if `value` is one of them."""
-    library = sys.modules.get(module)
-    return library is not None and isinstance(value, tuple(getattr(library, name) for name in names))
 
 
 def _is_tf_dataset(value: Any) -> bool:
@@ -113,7 +108,7 @@ def _length(value: Any) -> int:
         length = next(iter(value.shape), None)
     elif hasattr(value, "__len__") and hasattr(value, "__getitem__") and not isinstance(value, str | bytes):
         length = len(value)
-    if length is None or length < 0 or _is_a(value, "torch.utils.data", "IterableDataset"):
+    if length is None or length < 0 or is_instance(value, "torch.utils.data", "IterableDataset"):
         raise refused(
             f"shard() cannot select examples by position from this {type(value).__name__}",
             hint="pass the arrays, file names or dataset that it reads from, and build it from the result",
@@ -128,13 +123,13 @@ def _select(value: Any, rows: Rows, length: int) -> Any:
         return {name: _select(column, rows, length) for name, column in value.items()}
     if _is_list_of_inputs(value, length):
         return _like(value, [_select(column, rows, length) for column in value])
-    if _is_a(value, "pandas", "DataFrame", "Series"):
+    if is_instance(value, "pandas", "DataFrame", "Series"):
         return value.iloc[rows]
-    if _is_a(value, "scipy.sparse", "spmatrix", "sparray"):
+    if is_instance(value, "scipy.sparse", "spmatrix", "sparray"):
         return value.tocsr()[rows].asformat(value.format)
-    if _is_a(value, "torch.utils.data", "Dataset"):
+    if is_instance(value, "torch.utils.data", "Dataset"):
         return sys.modules["torch.utils.data"].Subset(value, rows.tolist())
-    if _is_a(value, "tensorflow", "Tensor", "RaggedTensor", "Variable"):
+    if is_instance(value, "tensorflow", "Tensor", "RaggedTensor", "Variable"):
         return sys.modules["tensorflow"].gather(value, rows)
     if _is_tf_dataset(value):
         return _select_elements(value, rows, length)
@@ -202,13 +197,13 @@ def _labels(arrays: Sequence[Any], labels: Any) -> Any:
         labels = _targets(arrays[0])
     if labels is None and len(arrays) > 1 and not isinstance(arrays[1], Mapping):
         labels = arrays[1]
-    return labels.cpu() if _is_a(labels, "torch", "Tensor") else labels
+    return labels.cpu() if is_instance(labels, "torch", "Tensor") else labels
 
 
 def _targets(dataset: Any) -> Any:
-    if _is_a(dataset, "torch.utils.data", "Subset"):
+    if is_instance(dataset, "torch.utils.data", "Subset"):
         targets = _targets(dataset.dataset)
         return None if targets is None else np.asarray(targets)[np.asarray(dataset.indices)]
-    if _is_a(dataset, "torch.utils.data", "TensorDataset") and len(dataset.tensors) > 1:
+    if is_instance(dataset, "torch.utils.data", "TensorDataset") and len(dataset.tensors) > 1:
         return dataset.tensors[1].cpu()
     return getattr(dataset, "targets", None)

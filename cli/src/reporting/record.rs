@@ -163,21 +163,13 @@ impl RunRecord {
     /// The totals of a completed run, with the metrics of its final model if they are known.
     fn end(&self) -> Option<Point> {
         let summary = self.completed()?;
-        let &Summary {
-            examples_wasted,
-            payload_bytes_up,
-            payload_bytes_down,
-            wire_bytes_up,
-            wire_bytes_down,
-            ..
-        } = summary;
         let cost = EvaluationPoint {
             point: 0,
-            examples_wasted,
-            payload_bytes_up,
-            payload_bytes_down,
-            wire_bytes_up,
-            wire_bytes_down,
+            examples_wasted: summary.examples_wasted,
+            payload_bytes_up: summary.payload_bytes_up,
+            payload_bytes_down: summary.payload_bytes_down,
+            wire_bytes_up: summary.wire_bytes_up,
+            wire_bytes_down: summary.wire_bytes_down,
         };
         let steps = if matches!(self.plan.mode, Mode::Fedavg(_)) { summary.rounds } else { summary.steps };
         let last = self.final_evaluation();

@@ -93,13 +93,6 @@ impl Codec {
         ]
     }
 
-    /// Each codec that values can be pulled in once; top-k with a share of 2 %.
-    pub fn for_pulls() -> [Self; 6] {
-        let share = Share(Share::ALL / 50);
-        let int8 = Self::Int8 { rounding: Rounding::Nearest };
-        [Self::F32, Self::Bf16, Self::F16, int8, Self::TopK { share }, Self::Int4]
-    }
-
     /// Whether the decoded values differ so much from the original ones in the mean that training converges
     /// only with error feedback.
     pub fn is_biased(self) -> bool {

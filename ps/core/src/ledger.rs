@@ -53,9 +53,7 @@ pub struct Ledger {
     outcomes_max: usize,
     membership: MembershipVersion,
     entries: BTreeMap<WorkerId, Clock>,
-    /// Number of workers that take part now.
-    members: usize,
-    /// Number of those that are yet to push.
+    /// Number of members that are yet to push.
     training: usize,
 }
 
@@ -82,7 +80,7 @@ impl Ledger {
     }
 
     fn with(outcomes_max: usize, membership: MembershipVersion, entries: BTreeMap<WorkerId, Clock>) -> Self {
-        let mut ledger = Self { outcomes_max, membership, entries, members: 0, training: 0 };
+        let mut ledger = Self { outcomes_max, membership, entries, training: 0 };
         ledger.count();
         ledger
     }
@@ -181,7 +179,6 @@ impl Ledger {
     }
 
     fn count(&mut self) {
-        self.members = self.present().count();
         self.training = self.training().count();
     }
 
@@ -231,11 +228,6 @@ impl Ledger {
     /// Number of members that are yet to push.
     pub fn training_count(&self) -> usize {
         self.training
-    }
-
-    /// Number of members.
-    pub fn member_count(&self) -> usize {
-        self.members
     }
 
     /// Whether this worker takes part now.

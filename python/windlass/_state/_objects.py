@@ -20,10 +20,10 @@ _DEPTH_MAX = 32
 
 def is_restorable_in_place(value: Any) -> bool:
     """Whether `restore` changes this object, rather than returning a new one."""
-    if isinstance(value, np.ndarray) or _is_instance(value, "torch", "Tensor"):
+    if isinstance(value, np.ndarray) or is_instance(value, "torch", "Tensor"):
         return True
     return not (
-        isinstance(value, (*_PLAIN, tuple)) or _is_instance(value, "jax", "Array") or _is_pytree(value)
+        isinstance(value, (*_PLAIN, tuple)) or is_instance(value, "jax", "Array") or _is_pytree(value)
     )
 
 
@@ -39,9 +39,9 @@ def capture(value: Any, depth: int = 0) -> tuple[str, Any]:
     def capture_all(items: Any) -> list[Any]:
         return [capture(item, depth + 1) for item in items]
 
-    if isinstance(value, _PLAIN) or _is_instance(value, "torch", "Tensor"):
+    if isinstance(value, _PLAIN) or is_instance(value, "torch", "Tensor"):
         return "plain", value
-    if _is_instance(value, "jax", "Array"):
+    if is_instance(value, "jax", "Array"):
         return _capture_jax_array(value)
     if hasattr(value, "state_dict") and hasattr(value, "load_state_dict"):
         return "state_dict", value.state_dict()
@@ -49,7 +49,7 @@ def capture(value: Any, depth: int = 0) -> tuple[str, Any]:
         return "bit_generator", value.bit_generator.state
     if isinstance(value, random.Random):
         return "random", value.getstate()
-    if isinstance(value, np.random.RandomState) or _is_instance(value, "torch", "Generator"):
+    if isinstance(value, np.random.RandomState) or is_instance(value, "torch", "Generator"):
         return "generator", value.get_state()
     if isinstance(value, dict):
         return "dict", dict(zip(value, capture_all(value.values()), strict=True))
@@ -107,7 +107,7 @@ def _restore_plain(value: Any, contents: Any) -> Any:
     layouts = [(getattr(array, "shape", None), getattr(array, "dtype", None)) for array in (value, contents)]
     if isinstance(value, np.ndarray) and value.flags.writeable and layouts[0] == layouts[1]:
         value[...] = contents
-    elif _is_instance(value, "torch", "Tensor") and layouts[0] == layouts[1]:
+    elif is_instance(value, "torch", "Tensor") and layouts[0] == layouts[1]:
         value.data.copy_(contents)
     else:
         return contents
@@ -143,9 +143,10 @@ def _restore_jax_array(kind: str, contents: Any) -> Any:
     return jax.random.wrap_key_data(data, impl=name) if kind == "key" else jax.numpy.array(data, name)
 
 
-def _is_instance(value: Any, module: str, name: str) -> bool:
+def is_instance(value: Any, module: str, *names: str) -> bool:
     """Like `isinstance`, but without importing a framework that the script does not use."""
-    return module in sys.modules and isinstance(value, getattr(sys.modules[module], name))
+    library = sys.modules.get(module)
+    return library is not None and isinstance(value, tuple(getattr(library, name) for name in names))
 
 
 def _is_pytree(value: Any) -> bool:

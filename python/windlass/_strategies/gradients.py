@@ -5,9 +5,7 @@ from collections.abc import Mapping
 import numpy as np
 
 from .._errors import refused
-from .._runtime._connection import Connection
 from .._state._layout import Flat, flatten
-from .._state._replica import Replica
 from .choice import USE_UPDATES
 from .pushing import Pushing
 
@@ -15,26 +13,11 @@ from .pushing import Pushing
 class Gradients(Pushing):
     """The adapter calls `push` in place of the script's optimizer."""
 
-    def __init__(self, connection: Connection, replica: Replica, training: int) -> None:
-        super().__init__(connection, replica, training)
-        self._parameters = [name for name in self.variables.names if name not in self.variables.statistics]
-        # The values that the replica was last given. Unlike `values`, they follow an assignment.
-        self._base = self.values
-
-    def load_pulled(self) -> None:
-        super().load_pulled()
-        self._base = self.values
-        if self.replica.rounds_parameters:
-            self._base = self.variables.pack(self.replica, self.variables.empty())
-
-    def _on_assignment(self) -> None:
-        self._base = self.variables.pack(self.replica, self.variables.empty())
-
     def check_unedited(self) -> None:
         """Raises `Refused` if the script has changed a parameter, which the next pull would undo."""
         self._check_frozen(USE_UPDATES)
-        expected = self.variables.views(self._base)
-        for name, array in self.replica.read(self._parameters).items():
+        expected = self.variables.views(self.base, without=self.variables.statistics)
+        for name, array in self.replica.read(expected).items():
             if not np.array_equal(array, expected[name]):
                 raise refused(
                     f"the script changed {name} between two steps, but the servers run the optimizer",
@@ -45,7 +28,7 @@ class Gradients(Pushing):
         """Returns how far each running statistic has fallen since the last pull."""
         places = self.variables.places
         return {
-            name: self._base[places[name]] - flatten(array)
+            name: self.base[places[name]] - flatten(array)
             for name, array in self.replica.read(self.variables.statistics).items()
         }
 

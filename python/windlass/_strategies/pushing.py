@@ -32,7 +32,8 @@ class Pushing(Strategy):
         super().__init__(connection, replica, training)
         # The run's step as of the last pull, and whether the training was over then.
         self.step, self._has_no_more_steps = 0, False
-        self.values = connection.values
+        # The result of the last pull, and the replica's parameters that the next push is relative to.
+        self.values = self.base = connection.values
         self._point, self._board = connection.restart_point, Board(connection)
         # The parameters that have not been trained so far.
         self._frozen = {name for name, kind in replica.kinds().items() if kind is Kind.FROZEN}
@@ -217,6 +218,7 @@ class Pushing(Strategy):
 
     def _on_assignment(self) -> None:
         """Makes the replica's current tensors those that the next push starts from."""
+        self.base = self.variables.pack(self.replica, self.variables.empty())
 
     def _assign(self, state: _tree.Serialized | None = None) -> None:
         self.check_finite()
@@ -232,6 +234,10 @@ class Pushing(Strategy):
     def load_pulled(self) -> None:
         """Gives the replica the parameters of the last pull."""
         self._load(self.values)
+        self.base = self.values
+        if self.replica.rounds_parameters:
+            # The rounding error must not count as a change.
+            self.base = self.variables.pack(self.replica, self.variables.empty())
 
     def _constant_names(self) -> Collection[str]:
         """Returns the variables that a pull must leave alone."""

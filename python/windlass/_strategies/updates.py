@@ -35,8 +35,6 @@ class Updates(Pushing):
         self._has_epoch_rounds = launcher.is_federated and not launcher.takes_local_steps
         self._syncs_in_background = launcher.takes_local_steps and launcher.syncs_in_background
         self._delta = self.variables.empty()
-        # The parameters that the next update is measured from.
-        self.base = self.values
         # Local progress since the last push.
         self._local_steps, self._local_examples, self._last_sync = 0, 0, time.monotonic()
         self._loss_sum, self._loss_examples, self._batch_size = 0.0, 0, 1
@@ -56,10 +54,6 @@ class Updates(Pushing):
         if self._constants is None:
             self._constants = self._digests(self._protected_names())
         super().load_pulled()
-        self.base = self.values
-        if self.replica.rounds_parameters:
-            # Measure the next update from the rounded parameters, so that it excludes the rounding error.
-            self.base = self.variables.pack(self.replica, self.variables.empty())
 
     def _protected_names(self) -> list[str]:
         """Returns the variables that must stay out of the exchange for as long as they do not change."""

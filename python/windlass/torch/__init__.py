@@ -86,36 +86,15 @@ def join(
     """
     if is_alone():
         return loader
-    models = _as_list(model)
-
-    @torch.no_grad()
-    def evaluate_model() -> Any:
-        assert evaluate is not None
-        for module in models:
-            module.eval()
-        return evaluate(model)
-
-    @torch.no_grad()
-    def validate_model() -> Any:
-        assert validate is not None
-        modes = [(module, module.training) for root in models for module in root.modules()]
-        for root in models:
-            root.eval()
-        try:
-            return validate(model)
-        finally:
-            for module, is_training in modes:
-                module.training = is_training
-
     return session.activate(Joined).begin(
         Request(
-            models,
+            _as_list(model),
             _as_list(optimizer),
             loader,
             share=share,
             buffers=buffers,
-            evaluate=None if evaluate is None else evaluate_model,
-            validate=None if validate is None else validate_model,
+            evaluate=None if evaluate is None else lambda: _in_eval_mode(evaluate, model),
+            validate=None if validate is None else lambda: _in_eval_mode(validate, model),
             schedulers=[] if scheduler is None else _as_list(scheduler),
             overlap=overlap,
             partition=partition,
@@ -123,6 +102,18 @@ def join(
             labels=labels,
         )
     )
+
+
+@torch.no_grad()
+def _in_eval_mode(function: Callable[[Any], Any], model: Any) -> Any:
+    modes = [(module, module.training) for root in _as_list(model) for module in root.modules()]
+    for root in _as_list(model):
+        root.eval()
+    try:
+        return function(model)
+    finally:
+        for module, is_training in modes:
+            module.training = is_training
 
 
 def _as_list(value: Any) -> list[Any]:

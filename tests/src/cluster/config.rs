@@ -1,5 +1,6 @@
 //! Describes a simulated run in one line that replays it.
 
+use windlass_common::codec::Codec;
 use windlass_common::ids::{ClientId, WorkerId};
 use windlass_common::optimizer::{Optimizer, Sgd};
 use windlass_common::plan::{
@@ -84,6 +85,11 @@ pub fn fedavg(rounds: u64, cohort: u32, rate: f64) -> Fedavg {
 /// A rate that never changes.
 pub fn constant(rate: f64) -> Schedule {
     Schedule { rate, warm_up: 0.0, shape: Shape::Constant }
+}
+
+/// One of each kind of codec that parameters can be pulled in.
+pub fn pull_codecs() -> [Codec; 6] {
+    ["f32", "bf16", "f16", "int8", "topk:2%", "int4"].map(|name| name.parse().expect("the codec exists"))
 }
 
 impl Config {

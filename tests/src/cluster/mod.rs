@@ -26,7 +26,7 @@ use windlass_ps_core::store::Snapshot;
 use windlass_ps_core::{SessionId, Time};
 
 pub use brought::Brought;
-pub use config::{Config, JOIN_DEADLINE_S, Kill, REJOIN_DEADLINE_S, constant, fedavg, local};
+pub use config::{Config, JOIN_DEADLINE_S, Kill, REJOIN_DEADLINE_S, constant, fedavg, local, pull_codecs};
 pub use driver::{Gradients, Pushed, PushedRows};
 pub(crate) use history::LookedUp;
 pub use history::{Asked, Entry, History, Source, Told};

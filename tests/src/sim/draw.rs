@@ -11,7 +11,7 @@ use windlass_common::schedule::{Schedule, Shape};
 
 use super::config::{Compute, Config, Disk, Fault, Launcher, Network, What};
 use super::network::Place;
-use crate::cluster::{fedavg, local};
+use crate::cluster::{fedavg, local, pull_codecs};
 use crate::problem::Bowls;
 
 /// Longest time that a lasting fault is drawn with.
@@ -249,7 +249,7 @@ fn codecs(seed: u64) -> Codecs {
     all.push("topk:20%".parse().expect("it is a codec"));
     let push = draw.one(&all);
     let mut pulls: Vec<Codec> =
-        Codec::for_pulls().into_iter().filter(|codec| ![Codec::F16, Codec::Int4].contains(codec)).collect();
+        pull_codecs().into_iter().filter(|codec| ![Codec::F16, Codec::Int4].contains(codec)).collect();
     pulls.push("topk:20%".parse().expect("it is a codec"));
     match draw.one(&pulls) {
         // Patches in int4 go with pushes in int4, as users take them.

@@ -11,7 +11,7 @@ use windlass_tests::audit::{
     assert_bound, assert_each_push_counts_once, assert_replays, assert_same, mean_staleness,
 };
 use windlass_tests::check::verify;
-use windlass_tests::cluster::{Config, Kill, Pushed, Run, constant, run};
+use windlass_tests::cluster::{Config, Kill, Pushed, Run, constant, pull_codecs, run};
 use windlass_tests::oracle;
 use windlass_tests::problem::{Network, Problem, Quadratic};
 use windlass_tests::seeds::{all_seeds, seeds};
@@ -90,7 +90,7 @@ fn sync_is_one_process_that_accumulates_in_order_of_rank() {
 fn every_codec_gives_the_same_bits_on_any_number_of_shards() {
     let problem = Network::uneven(1, 10, 3);
     for push in Codec::all() {
-        for pull in Codec::for_pulls() {
+        for pull in pull_codecs() {
             let codecs = Codecs { push, pull };
             let base = Config { codecs, schedule: cosine(), ..Config::new(0, SYNC, 4, 58 * 8 + 5) };
             let mut first = None;

@@ -11,7 +11,7 @@ use windlass_common::plan::{
 use windlass_common::rng::{Purpose, Rng};
 use windlass_worker_core::collective::Chunking;
 
-use crate::cluster::{constant, fedavg, local};
+use crate::cluster::{constant, fedavg, local, pull_codecs};
 use crate::sim::draw_tables;
 
 /// A run of scripts, and what goes wrong in it.
@@ -48,8 +48,7 @@ impl Config {
         let (workers, is_averaging) = (1 + rng.below(4) as u32, rng.below(2) == 0);
         let mut plan = plan(seed, rng, workers);
         if is_averaging {
-            let pulls =
-                Vec::from_iter(Codec::for_pulls().into_iter().filter(|codec| codec.is_for_values_alone()));
+            let pulls = Vec::from_iter(pull_codecs().into_iter().filter(|codec| codec.is_for_values_alone()));
             let coded = Codecs { push: pick(rng, &Codec::all()), pull: pick(rng, &pulls) };
             plan.codecs = pick(rng, &[Codecs::default(), coded, coded]);
         } else {
