@@ -11,7 +11,6 @@ from torch.utils.data import DataLoader, IterableDataset  # noqa: E402
 
 from windlass.torch import _patches  # noqa: E402
 from windlass.torch._distributed._loaders import Loaders  # noqa: E402
-from windlass.torch._steps import StepTracker  # noqa: E402
 
 SIZES = [3, 1, 4, 2, 5, 6]
 BATCHES = [torch.zeros(size) for size in SIZES]
@@ -26,20 +25,20 @@ class Script:
     """Records the examples of each step, the end of each epoch, and the warnings."""
 
     def __init__(self):
-        self.events, self.warnings, self._steps = [], [], StepTracker(counts_each_optimizer=False)
-        self._loaders = Loaders(self._steps, lambda: self.events.append("end"), self.warnings.append)
+        self.events, self.warnings = [], []
+        self._loaders = Loaders(lambda: self.events.append("end"), self.warnings.append)
         self.backward = self._loaders.after_backward
 
     def step(self):
         self.backward()
-        self.events.append(self._steps.take_examples())
-        self._loaders.after_step()
+        self._loaders.after_step(self.events.append)
 
 
 @pytest.fixture
 def script():
     yield Script()
     _patches.LOADER_NEXT.undo()
+    _patches.LOADER_NEXT_INDICES.undo()
 
 
 def loader_of(dataset=BATCHES):
@@ -56,10 +55,11 @@ def prefetched(loader, depth):
 
 
 VALIDATIONS = {
-    "none": lambda loader: None,
-    "whole": list,
-    "shortened": lambda loader: list(itertools.islice(loader, 2)),
-    "prefetched": lambda loader: list(prefetched(loader, 1)),
+    "none": lambda loader, _: None,
+    "whole": lambda loader, _: list(loader),
+    "shortened": lambda loader, _: list(itertools.islice(loader, 2)),
+    "prefetched": lambda loader, _: list(prefetched(loader, 1)),
+    "adversarial": lambda loader, script: [script.backward() for _ in loader],
 }
 
 
@@ -72,7 +72,7 @@ def test_prefetching_and_validation_with_gradients_change_nothing(script, datase
     for _ in range(2):
         for _ in prefetched(loader, depth):
             for _ in range(steps):
-                VALIDATIONS[validation](held_out)
+                VALIDATIONS[validation](held_out, script)
                 script.step()
     epoch = [examples for size in SIZES for examples in [size, 0][:steps]]
     assert (script.events, script.warnings) == ([*epoch, "end"] * 2, [])
@@ -83,6 +83,44 @@ def test_a_step_has_the_examples_of_its_accumulated_batches(script, depth):
     for index, _ in enumerate(prefetched(loader_of(), depth)):
         script.step() if index % 2 else script.backward()
     assert (script.events, script.warnings) == ([4, 6, 11, "end"], [])
+
+
+@pytest.mark.parametrize("depth", [0, 1])
+@pytest.mark.parametrize(("count", "expected"), [(2, [4, 6, 11]), (4, [10, 11]), (6, [21]), (8, [21])])
+def test_the_batches_of_a_step_may_be_loaded_together_as_trainer_does(script, depth, count, expected):
+    batches = prefetched(loader_of(), depth)
+    while group := list(itertools.islice(batches, count)):
+        for _ in group[1:]:
+            script.backward()
+        script.step()
+    assert (script.events, script.warnings) == ([*expected, "end"], [])
+
+
+def test_a_prefetching_gan_may_make_several_backward_passes_per_step(script):
+    for _ in prefetched(loader_of(), 1):
+        script.backward()
+        script.step()
+        script.step()
+    assert (sum(script.events[:12]), script.events[12:], script.warnings) == (21, ["end"], [])
+
+
+def test_prefetching_may_continue_into_the_next_epoch(script):
+    loader = loader_of()
+    for _ in itertools.islice(prefetched(itertools.chain(loader, loader, loader), 1), 14):
+        script.step()
+    assert [event for event in script.events if event != "end"] == (SIZES * 3)[:14]
+
+
+@pytest.mark.parametrize("options", [{}, {"num_workers": 1, "persistent_workers": True}])
+def test_examples_are_counted_whatever_the_shape_of_a_batch(script, options):
+    collate = torch.nn.utils.rnn.pad_sequence
+    loader = DataLoader([torch.zeros(9)] * 7, batch_size=3, collate_fn=collate, **options)
+    with torch.no_grad():
+        next(iter(loader))
+    for _ in range(2):
+        for _ in loader:
+            script.step()
+    assert (script.events, script.warnings) == ([3, 3, 1, "end"] * 2, [])
 
 
 def test_a_backward_pass_may_use_several_batches(script):

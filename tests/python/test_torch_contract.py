@@ -156,6 +156,15 @@ def test_loaders_go_through_their_patches_and_reveal_their_position(spy):
     assert calls == [[(loader,)], [(loader,)], [(iterator,)]]
 
 
+def test_a_loader_draws_each_batch_s_indices_from_a_source_that_belongs_to_the_epoch(spy):
+    calls = spy(_patches.LOADER_NEXT_INDICES)
+    loader = DataLoader(range(5), batch_size=2, num_workers=1, persistent_workers=True)
+    source = _compat.index_source_of(iterator := iter(loader))
+    assert len(list(iterator)) == 3 <= len(calls)
+    assert source is not None and _compat.index_source_of(iter(loader)) not in (None, source)
+    assert _compat.index_source_of(iter(DataLoader(range(5), batch_size=None))) is None
+
+
 def test_a_training_step_goes_through_the_patches(spy, optimizer):
     backward, step, load = spy(_patches.BACKWARD), spy(_patches.SCALER_STEP), spy(_patches.LOAD_STATE_DICT)
     scaler, module = torch.amp.GradScaler("cpu"), nn.Sequential(nn.ReLU())

@@ -12,6 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import clip_grad
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, SequentialLR
+from torch.utils.data import IterableDataset
 
 from .._errors import warn
 
@@ -19,8 +20,9 @@ from .._errors import warn
 OLDEST_TESTED, NEWEST_TESTED = (2, 4), (2, 16)
 
 LoaderIterator = torch.utils.data.dataloader._BaseDataLoaderIter
-# Private functions that `_patches` replaces, each as its module and its name. The first is new in 2.6.
+# Private functions that `_patches` replaces, each as its owner and its name. The first is new in 2.6.
 TOTAL_NORM = clip_grad, "_get_total_norm"
+NEXT_INDICES = LoaderIterator, "_next_index"
 NEW_GROUP = getattr(torch.distributed, "distributed_c10d", None), "_new_process_group_helper"
 # torch.compile puts this before the name of every parameter.
 COMPILED_PREFIX = "_orig_mod."
@@ -99,6 +101,12 @@ def step_attributes(optimizer: Optimizer, replacement: Callable[[Any], Any]) -> 
 def position_of(iterator: LoaderIterator) -> tuple[Any, int]:
     """Returns the dataset of a DataLoader's iterator, and the batches that it has yielded in this epoch."""
     return iterator._dataset, iterator._num_yielded
+
+
+def index_source_of(iterator: LoaderIterator) -> Any:
+    """Returns this epoch's iterator over the indices of each batch, or None if batches have no indices."""
+    has_indices = iterator._auto_collation and not isinstance(iterator._dataset, IterableDataset)
+    return iterator._sampler_iter if has_indices else None
 
 
 def uses_python_reducer(wrapper: DistributedDataParallel) -> bool:

@@ -76,6 +76,7 @@ LOAD_STATE_DICT = Patch(nn.Module, "load_state_dict")
 LOADER_LENGTH = Patch(DataLoader, "__len__")
 LOADER_ITER = Patch(DataLoader, "__iter__")
 LOADER_NEXT = Patch(_compat.LoaderIterator, "__next__")
+LOADER_NEXT_INDICES = Patch(*_compat.NEXT_INDICES)
 SCALER_STEP = Patch(torch.amp.GradScaler, "step")
 # Scripts often import clip_grad_norm_ by name, so the function that it calls is replaced.
 TOTAL_NORM = [Patch(*_compat.TOTAL_NORM), Patch(nn.utils, "get_total_norm")]

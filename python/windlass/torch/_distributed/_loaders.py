@@ -8,115 +8,123 @@ from typing import Any
 import torch
 
 from .. import _patches
-from .._compat import LoaderIterator, position_of
+from .._compat import LoaderIterator, index_source_of, position_of
 from .._data._order import length_of
-from .._steps import StepTracker, examples_in
+from .._steps import examples_in
 
-# The attribute of a loader's iterator that holds its `_Epoch`.
-_ATTRIBUTE = "_windlass_epoch"
+# The attributes of a loader's iterator that hold its `_Epoch`, and the sizes of its next batches.
+_EPOCH, _SIZES = "_windlass_epoch", "_windlass_sizes"
 
 
 class _Epoch:
     """One loop over a loader. The script may load batches before it trains on them, as Accelerate does."""
 
-    def __init__(self, iterator: LoaderIterator, dataset: Any) -> None:
-        self._iterator, self._length, self.dataset_id = (
-            weakref.ref(iterator),
-            length_of(iterator),
-            id(dataset),
-        )
-        # The sizes of the batches that are loaded but not yet trained on, and the number of those that are.
-        self.pending, self.position = deque[int](), 0
-        self.requests_since_backward = self.steps_on_batch = 0
+    def __init__(self, iterator: LoaderIterator, dataset_id: int) -> None:
+        self._iterator, self.dataset_id = weakref.ref(iterator), dataset_id
+        self.unloaded = length_of(iterator)
+        # The sizes of the batches that are loaded, but not yet part of a step.
+        self.pending = deque[int]()
+        # The requests for a batch and the backward passes since the last step, and those before the first.
+        self.requests = self.passes = self.steps_on_batch = 0
+        self._first: tuple[int, int] | None = None
+        self._lookahead: int | None = None
         self.is_exhausted = self.is_preloaded = self.is_passed_over = self.has_ended = False
 
     @property
     def is_at_last_batch(self) -> bool:
-        return not self.is_preloaded and (
-            self.position == self._length or self.is_exhausted and not self.pending
-        )
+        return (self.unloaded == 0 or self.is_exhausted) and not (self.pending or self.is_preloaded)
 
     @property
     def is_in_progress(self) -> bool:
-        return self.position > 0 and not self.has_ended if self.is_exhausted else self._iterator() is not None
+        if self.is_exhausted:
+            return not self.has_ended and (self.steps_on_batch > 0 or 0 < self.passes < len(self.pending))
+        return self._iterator() is not None
 
-    def advance(self, steps_per_batch: int) -> int:
-        """Returns the examples of the batches that the latest backward pass is the first to use."""
-        count, self.requests_since_backward = self.requests_since_backward, 0
-        if self.position == 0:
-            self.is_preloaded = self.is_exhausted and len(self.pending) > 1
-            count = len(self.pending) if self.is_preloaded else 1
-        elif self.position == 1 and count > 1:
-            # The script uses several batches at once, so it had not prefetched those of its first pass.
-            count += count - 1
-        elif self.is_exhausted and count == 0 and self.steps_on_batch % steps_per_batch == 0:
-            count = 1
+    def step(self, steps_per_batch: int) -> int:
+        """Returns the examples of the batches that a step is the first to use."""
+        (requests, passes), self.requests, self.passes = (self.requests, self.passes), 0, 0
+        if self._lookahead is None:
+            self._first, self._lookahead = (requests, passes), max(requests - passes, 0)
+            self.is_preloaded = self.is_exhausted and passes < len(self.pending)
+        elif self._first is not None and requests:
+            # Equal steps use equally many batches, so the first one's further requests were prefetches.
+            if passes == self._first[1] and not self.is_exhausted:
+                self._lookahead = max(self._first[0] - requests, 0)
+            self._first = None
+        count = len(self.pending) - (0 if self.is_preloaded else self._lookahead - self.is_exhausted)
+        if self.is_exhausted and self.steps_on_batch % steps_per_batch == 0:
+            count = max(count, passes)
         sizes = [self.pending.popleft() for _ in range(min(count, len(self.pending)))]
-        if sizes:
-            self.position, self.steps_on_batch = self.position + len(sizes), 0
+        self.steps_on_batch = 1 if sizes or requests else self.steps_on_batch + 1
         return sum(sizes)
 
 
 class Loaders:
     """A backward pass belongs to the loader that was read last, among those whose loop is in progress."""
 
-    def __init__(
-        self, steps: StepTracker, on_epoch_end: Callable[[], None], on_unclear_epoch: Callable[[str], None]
-    ) -> None:
-        self._steps, self._on_epoch_end, self._on_unclear_epoch = steps, on_epoch_end, on_unclear_epoch
-        # The epoch of the latest backward pass, and those that have been read since, in order.
+    def __init__(self, on_epoch_end: Callable[[], None], on_unclear_epoch: Callable[[str], None]) -> None:
+        self._on_epoch_end, self._on_unclear_epoch = on_epoch_end, on_unclear_epoch
+        # The epochs of the latest step and of the latest backward pass, and those read since that step.
         self.trained: _Epoch | None = None
+        self._current: _Epoch | None = None
         self._read: list[_Epoch] = []
         # The most steps that the script has taken on one batch. A GAN takes two.
         self._steps_per_batch = 1
         _patches.LOADER_NEXT.install(self._next_batch)
+        _patches.LOADER_NEXT_INDICES.install(_next_indices)
 
     def _next_batch(self, fetch: Callable[..., Any], iterator: LoaderIterator) -> Any:
         if not torch.is_grad_enabled():
-            return fetch(iterator)
+            return _with_size(fetch(iterator), iterator)[0]
         epoch = self._epoch_of(iterator)
-        epoch.requests_since_backward += 1
+        epoch.requests += 1
         self._read = [*(other for other in self._read if other is not epoch and other.is_in_progress), epoch]
         if epoch.is_passed_over:
             self._on_unclear_epoch("the script reads several DataLoaders in turn with gradients enabled")
         try:
-            batch = fetch(iterator)
+            batch, size = _with_size(fetch(iterator), iterator)
         except StopIteration:
             epoch.is_exhausted = True
-            # A script that prefetches may still be waiting to train on its last batch.
             if epoch.steps_on_batch and epoch.is_at_last_batch and not epoch.has_ended:
                 self._end(epoch)
             raise
-        epoch.pending.append(examples_in(batch))
+        epoch.pending.append(size)
+        epoch.unloaded = epoch.unloaded and epoch.unloaded - 1
         return batch
 
     def _epoch_of(self, iterator: LoaderIterator) -> _Epoch:
-        dataset, yielded = position_of(iterator)
+        (dataset, yielded), previous = position_of(iterator), self.trained
         # With persistent workers, one iterator serves all epochs.
-        if yielded == 0 or not hasattr(iterator, _ATTRIBUTE):
-            setattr(iterator, _ATTRIBUTE, _Epoch(iterator, dataset))
-            previous = self.trained
-            if previous is not None and not previous.has_ended and previous.dataset_id == id(dataset):
-                self._on_unclear_epoch("an epoch that is cut short ends only when the next one begins")
-                self._end(previous)
+        epoch: _Epoch | None = getattr(iterator, _EPOCH, None) if yielded else None
+        if epoch is None:
+            setattr(iterator, _EPOCH, epoch := _Epoch(iterator, id(dataset)))
             self._read = [other for other in self._read if other.dataset_id != id(dataset)]
-        epoch: _Epoch = getattr(iterator, _ATTRIBUTE)
+            if previous is not None and not previous.has_ended and previous.dataset_id == id(dataset):
+                if previous.is_exhausted:
+                    # These batches have been prefetched or accumulated for the next step.
+                    epoch.pending, epoch.passes = previous.pending, previous.passes
+                    epoch.requests = len(epoch.pending)
+                self._on_unclear_epoch("an epoch without a last step ends only when the next one begins")
+                self._end(previous)
         return epoch
 
     def after_backward(self) -> None:
         """Attributes a backward pass to a loader."""
         if self._read:
-            self.trained = epoch = ([other for other in self._read if other.is_in_progress] or self._read)[-1]
-            for other in self._read:
-                other.is_passed_over = other is not epoch
-            self._read = [epoch]
-            self._steps.on_batch(epoch.advance(self._steps_per_batch))
+            self._current = ([epoch for epoch in self._read if epoch.is_in_progress] or self._read)[-1]
+            self._current.passes += 1
 
-    def after_step(self) -> None:
-        """Ends the epoch if this step is the last that its last batch can be expected to get."""
-        if (epoch := self.trained) is None:
-            return
-        epoch.steps_on_batch += 1
+    def after_step(self, report: Callable[[int], None]) -> None:
+        """Reports a step's examples. Ends the epoch if no further step on its last batch is expected."""
+        if (epoch := self._current) is None:
+            return report(1)
+        # A loop that has ended without a step has only evaluated, even if it computed gradients.
+        others = [other for other in self._read if other is not epoch and other.is_in_progress]
+        examples = sum(read.step(self._steps_per_batch) for read in (*others, epoch) if read.passes)
+        for other in others:
+            other.is_passed_over = True
+        self.trained, self._read = epoch, [epoch]
+        report(max(examples, 1) if epoch.has_ended else examples)
         if epoch.has_ended:
             self._on_unclear_epoch("the script keeps training after the step that seemed to end an epoch")
         elif epoch.is_preloaded:
@@ -129,3 +137,18 @@ class Loaders:
     def _end(self, epoch: _Epoch) -> None:
         epoch.has_ended = True
         self._on_epoch_end()
+
+
+def _next_indices(draw: Callable[..., Any], iterator: LoaderIterator) -> Any:
+    """Records the size of each batch, which a tensor's first dimension does not always show."""
+    indices, source = draw(iterator), index_source_of(iterator)
+    if source is not None:
+        if getattr(iterator, _SIZES, [None])[0] is not source:
+            setattr(iterator, _SIZES, (source, deque()))
+        getattr(iterator, _SIZES)[1].append(length_of(indices))
+    return indices
+
+
+def _with_size(batch: Any, iterator: LoaderIterator) -> tuple[Any, int]:
+    _, sizes = getattr(iterator, _SIZES, (None, None))
+    return batch, sizes and sizes.popleft() or examples_in(batch)

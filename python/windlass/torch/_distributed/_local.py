@@ -133,12 +133,12 @@ class LocalTrainer(Trainer):
 
     def _step(self, examples: int, loss: float | None) -> None:
         assert self._strategy is not None
-        if (epoch := self.loaders.trained) is None and self._has_epoch_rounds:
+        if self._has_epoch_rounds and self.loaders.trained is None:
             raise refused(
                 f"{self._flag} pushes after each epoch, but the script uses no DataLoader",
                 hint=_SET_ROUND,
             )
-        self._strategy.after_step(examples if epoch and not epoch.has_ended else max(examples, 1), loss)
+        self._strategy.after_step(examples, loss)
 
     def _end_epoch(self) -> None:
         if self._strategy is not None:

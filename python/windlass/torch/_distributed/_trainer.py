@@ -24,7 +24,7 @@ class Trainer(Rank):
     def __init__(self, launcher: Launcher, timeout: timedelta, share: str) -> None:
         super().__init__(launcher, timeout, share)
         self._steps = StepTracker(counts_each_optimizer=False)
-        self.loaders = Loaders(self._steps, self._end_epoch, self._on_unclear_epoch)
+        self.loaders = Loaders(self._end_epoch, self._on_unclear_epoch)
         # The models that were wrapped with no backward pass in between, such as the two of a GAN.
         self.latest: list[Wrapped] = []
         self._has_run_backward = False
@@ -79,8 +79,7 @@ class Trainer(Rank):
             return
         self._check(optimizer)
         if self._steps.on_optimizer_step(optimizer):
-            self._step(self._steps.take_examples(), self._steps.loss)
-            self.loaders.after_step()
+            self.loaders.after_step(lambda examples: self._step(examples, self._steps.loss))
 
     def _step_with_scaler(
         self, step: Function, scaler: Any, optimizer: Any, *args: Any, **kwargs: Any
