@@ -488,9 +488,7 @@ impl Client {
         receivers: Option<Vec<u32>>,
     ) -> PyResult<(ByRank<'py>, u8)> {
         let receivers = receivers.map(|ranks| Vec::from_iter(ranks.into_iter().map(WorkerId)));
-        let gather = |client: &mut BlockingClient| client.gather(data, receivers.as_deref(), tag);
-        let gathered = self.wait(py, gather)?;
-        Ok(self.by_rank(py, gathered))
+        Ok(self.by_rank(py, self.wait(py, |client| client.gather(data, receivers.as_deref(), tag))?))
     }
 
     /// The codec state of gradient reduces, for a checkpoint. It is empty if the codec has none.
@@ -527,8 +525,7 @@ impl Client {
         with_state: bool,
     ) -> PyResult<Bound<'py, PyArray1<u8>>> {
         let values = values.as_mut().map(|values| values.as_slice_mut()).transpose()?;
-        let fetch = |client: &mut BlockingClient| client.fetch(values, with_state);
-        Ok(PyArray1::from_vec(py, self.wait(py, fetch)?))
+        Ok(PyArray1::from_vec(py, self.wait(py, |client| client.fetch(values, with_state))?))
     }
 
     /// Releases the array of the last pull for other uses. No push may precede the next pull.

@@ -56,7 +56,8 @@ class StreamEpoch(Epoch):
         # The offset counts the batches of all workers.
         self.completed = self._delivered = cursor.offset // world_size()
         if cursor.details is not None:
-            _random.restore(cursor.details["random"])
+            # In the checkpoints of released Keras runs, the details are only the generators.
+            _random.restore(cursor.details.get("random", cursor.details))
         cursor.details = {"random": _random.capture()} if strategy.averages else None
         self._batches = iter(iterate())
         self._filler: Any = _END
@@ -66,7 +67,7 @@ class StreamEpoch(Epoch):
     def next(self) -> Batch | None:
         data = next(self._batches, _END)
         examples = 0 if data is _END else self._count_examples(data)
-        sizes = self._strategy.gather_numbers(examples, "loading a batch")
+        sizes = self._gather_sizes(examples)
         if not any(sizes):
             return None
         if data is _END and self._filler is _END:
@@ -77,6 +78,9 @@ class StreamEpoch(Epoch):
         self._filler = self._filler if data is _END else data
         self._delivered += 1
         return Batch(self._filler, examples, len(set(sizes)) == 1, self._delivered * world_size())
+
+    def _gather_sizes(self, examples: int) -> list[int]:
+        return self._strategy.gather_numbers(examples, "loading a batch")
 
 
 def deliver(strategy: Strategy, open_epoch: Callable[[Cursor], Epoch]) -> Generator[Batch, None, None]:

@@ -49,9 +49,7 @@ pub use name::{folder, manifest_file, parts, shard_file};
 #[cfg(feature = "object-store")]
 pub use remote::ObjectStore;
 pub use row_file::{RowFile, TableEntry, TablePart, write_rows};
-pub use shard_file::{
-    LeftPart, ShardFile, SliceEntry, SlicePart, write_shard, write_shard_with_script_state,
-};
+pub use shard_file::{LeftPart, ShardFile, SliceEntry, SlicePart, write_shard};
 pub use store::{Store, StoredFile, open};
 pub use tables_reader::TablesReader;
 pub use tables_writer::{ExportedTable, TablesWriter, tables_path};

@@ -87,8 +87,8 @@ fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-/// Writes a shard's slices and residuals as a file of the checkpoint of this number. Returns its entry for
-/// the manifest.
+/// Writes a shard's slices, its residuals and its part of a script's opaque state as a file of the checkpoint of this
+/// number. Returns its entry for the manifest.
 ///
 /// Floats in memory are not copied. The store is given the header and the slices piece by piece, and the checksum is
 /// computed on the way.
@@ -100,23 +100,6 @@ fn is_zero(number: &u64) -> bool {
 /// If a slice is empty or there twice; if a state or residual is named twice, has a `/` in its name or
 /// another length.
 pub fn write_shard(
-    store: &dyn Store,
-    number: u64,
-    shard: u32,
-    slices: &[SlicePart<'_>],
-    left: &[LeftPart<'_>],
-) -> Result<ShardFile, StoreError> {
-    write_shard_with_script_state(store, number, shard, slices, left, Content::Memory(&[]))
-}
-
-/// As [`write_shard`], with this shard's part of a script's opaque state.
-///
-/// # Errors
-/// As [`write_shard`].
-///
-/// # Panics
-/// As [`write_shard`].
-pub fn write_shard_with_script_state(
     store: &dyn Store,
     number: u64,
     shard: u32,

@@ -3,9 +3,7 @@
 use std::path::Path;
 
 use anyhow::Context;
-use windlass_checkpoint::{
-    Content, Manifest, SlicePart, TablePart, write_manifest, write_rows, write_shard_with_script_state,
-};
+use windlass_checkpoint::{Content, Manifest, SlicePart, TablePart, write_manifest, write_rows, write_shard};
 use windlass_common::blob::even_part;
 use windlass_common::codec::Patch;
 use windlass_common::ids::{Examples, RunId, ShardId, Step, Version};
@@ -92,7 +90,7 @@ pub fn begin_with(
         });
         let (parts, part) = (Vec::from_iter(parts), even_part(state.bytes(), placement.shards(), id.0));
         let state = state.slice(part.start as u64..part.end as u64);
-        files.push(write_shard_with_script_state(&*store, number, id.0, &parts, &[], state)?);
+        files.push(write_shard(&*store, number, id.0, &parts, &[], state)?);
     }
     // The rows may be in any order, so they go into one file, from which each shard picks its own.
     files[0].rows = write_rows(&*store, number, 0, tables)?;

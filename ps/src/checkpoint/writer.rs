@@ -10,7 +10,7 @@ use crossbeam::channel::{self, Receiver, Sender, TrySendError};
 use serde::{Deserialize, Serialize};
 use windlass_checkpoint::{
     Content, LeftPart, Manifest, Pruner, ShardFile, SlicePart, Store, StoreError, write_manifest, write_rows,
-    write_shard_with_script_state,
+    write_shard,
 };
 use windlass_common::ids::{ClientId, ShardId, WorkerId};
 use windlass_common::layout::Layout;
@@ -166,7 +166,7 @@ impl Work {
             .iter()
             .map(|(&(client, worker), values)| LeftPart { name: name_of(client, worker), values })
             .collect();
-        let file = write_shard_with_script_state(
+        let file = write_shard(
             &*self.store,
             checkpoint,
             shard.0,

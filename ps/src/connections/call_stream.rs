@@ -1,6 +1,5 @@
 //! Serves one stream on which a worker makes collective calls, publishes, fetches or looks up rows.
 
-use std::pin::pin;
 use std::sync::Arc;
 
 use bytemuck::cast_slice_mut;
@@ -16,6 +15,7 @@ use windlass_transport::{Connection, FrameReceiver, FrameSender, Role, bytes_of}
 
 use crate::connections::error::SessionError;
 use crate::connections::permissions::{check_site, forbidden};
+use crate::connections::read_while_writing;
 use crate::connections::reply_payload::encode_rows;
 use crate::connections::table_blocks::send_tables;
 use crate::shard::ShardHandle;
@@ -40,20 +40,9 @@ pub(crate) async fn serve(
     let (replies, outgoing) = mpsc::channel(REPLIES_MAX);
     let peer = connection.peer();
     shard.attach(session, replies.clone(), connection);
-    let mut writing = Box::pin(write((envelope, shard.intake.shape.shard), sender, outgoing));
+    let writing = write((envelope, shard.intake.shape.shard), sender, outgoing);
     let mut reader = Reader { session, peer, is_study, receiver, shard, shards };
-    let result = {
-        let mut reading = pin!(reader.run());
-        // Both directions share one task, so that a result is sent without waking another.
-        tokio::select! {
-            biased;
-            result = &mut reading => {
-                tokio::spawn(writing);
-                result
-            }
-            () = &mut writing => reading.await,
-        }
-    };
+    let result = read_while_writing(reader.run(), writing).await;
     if let Err(SessionError::Refused(reason)) = &result {
         let _ = replies.try_send(Reply::Rejected { sequence: None, reason: reason.clone() }.into());
     }

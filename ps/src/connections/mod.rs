@@ -10,3 +10,20 @@ pub(crate) mod push_payload;
 pub(crate) mod reply_payload;
 pub(crate) mod shard_stream;
 pub(crate) mod table_blocks;
+
+/// Returns the result of `reading`, and lets `writing` finish in the background. Until then, both share one task, so
+/// a reply is sent before other tasks run, and quinn acknowledges the bytes that were read in the same packet.
+async fn read_while_writing<T>(
+    reading: impl Future<Output = T>,
+    writing: impl Future<Output = ()> + Send + 'static,
+) -> T {
+    let (mut reading, mut writing) = (std::pin::pin!(reading), Box::pin(writing));
+    tokio::select! {
+        biased;
+        result = &mut reading => {
+            tokio::spawn(writing);
+            result
+        }
+        () = &mut writing => reading.await,
+    }
+}

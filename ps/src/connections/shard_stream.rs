@@ -1,6 +1,5 @@
 //! Serves one stream of a worker or observer to one shard.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -18,6 +17,7 @@ use windlass_transport::{Connection, FrameError, FrameReceiver, FrameSender, Poo
 use crate::connections::error::SessionError;
 use crate::connections::permissions::forbidden;
 use crate::connections::push_payload::Gradient;
+use crate::connections::read_while_writing;
 use crate::connections::reply_payload::{self, Payload};
 use crate::shard::ShardHandle;
 use crate::shard::message::PendingReply;
@@ -52,23 +52,10 @@ pub(crate) async fn serve(
     let peer = connection.peer();
     shard.attach(session, answers.clone(), connection);
     let asked = Asked::default();
-    let mut writing = Box::pin(write(envelope, sender, outgoing, asked.clone()));
+    let writing = write(envelope, sender, outgoing, asked.clone());
     let header = AlignedVec::new();
     let mut reader = Reader { session, peer, receiver, shard, pool, answers, asked, header };
-    let result = {
-        let mut reading = pin!(reader.run());
-        // Reading and writing share one task. So an answer is sent before other tasks get their turn, and
-        // quinn acknowledges the bytes that were read in the same packet.
-        tokio::select! {
-            biased;
-            result = &mut reading => {
-                // Answers that the shard has given are still written.
-                tokio::spawn(writing);
-                result
-            }
-            () = &mut writing => reading.await,
-        }
-    };
+    let result = read_while_writing(reader.run(), writing).await;
     reader.shard.closed(session);
     result
 }

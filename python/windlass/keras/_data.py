@@ -1,16 +1,13 @@
 """Reads the batches of `fit` one at a time, so that workers can agree on each step before they take it."""
 
-import itertools
 from collections.abc import Iterator
 from typing import Any
 
 import keras
 
-from .._batches import Batch, Epoch
-from .._errors import refused
+from .._batches import Batch, StreamEpoch
 from .._runtime import _partition
 from .._runtime._launcher import world_size
-from .._state import _random
 from .._state._progress import Cursor
 from .._strategies import Strategy
 
@@ -52,34 +49,23 @@ class Source:
         return int((self.iterator.num_batches or 0) * batch_size * world_size())
 
 
-class FitEpoch(Epoch):
+class FitEpoch(StreamEpoch):
     """One epoch of a `Source`, which lasts until no worker has data, or one asks to stop."""
 
     def __init__(self, strategy: Strategy, cursor: Cursor, source: Source, state: dict[str, Any]) -> None:
-        self._strategy, self._state = strategy, state
-        self.completed = self._delivered = cursor.offset // world_size()
-        if cursor.details is not None:
-            _random.restore(cursor.details)
-        cursor.details = _random.capture() if strategy.averages else None
-        self._batches, self._latest = source.epoch(), None
-        for batch in itertools.islice(self._batches, self.completed):
-            self._latest = batch
+        super().__init__(strategy, cursor, source.epoch, _count_examples)
+        self._state = state
 
     def next(self) -> Batch | None:
-        data = None if self._state["stops"] else next(self._batches, None)
-        examples = 0 if data is None else _count_examples(data)
-        sizes = self._strategy.gather_numbers(_STOP if self._state["stops"] else examples, "loading a batch")
-        self._state["stops"] = _STOP in sizes
-        if _STOP in sizes or (data is None and not any(sizes)):
+        if self._state["stops"]:
+            self._gather_sizes(_STOP)
             return None
-        self._latest = self._latest if data is None else data
-        if self._latest is None:
-            raise refused(
-                "this worker has no data for the epoch, but others do",
-                hint="give every worker at least one batch, or use fewer workers",
-            )
-        self._delivered += 1
-        return Batch(self._latest, examples, len(set(sizes)) == 1, self._delivered * world_size())
+        return super().next()
+
+    def _gather_sizes(self, examples: int) -> list[int]:
+        sizes = super()._gather_sizes(examples)
+        self._state["stops"] = _STOP in sizes
+        return [] if _STOP in sizes else sizes
 
 
 def _count_examples(batch: Any) -> int:

@@ -47,8 +47,16 @@ impl Run {
         };
         let w = [number as f32, 2.0, 3.0, 4.0];
         let files = vec![
-            write_shard(&store, number, 0, &[of("w", 0, &w[..2])], &[]).unwrap(),
-            write_shard(&store, number, 1, &[of("w", 2, &w[2..elements]), of("b", 0, &[5.0])], &[]).unwrap(),
+            write_shard(&store, number, 0, &[of("w", 0, &w[..2])], &[], Content::Memory(&[])).unwrap(),
+            write_shard(
+                &store,
+                number,
+                1,
+                &[of("w", 2, &w[2..elements]), of("b", 0, &[5.0])],
+                &[],
+                Content::Memory(&[]),
+            )
+            .unwrap(),
         ];
         let manifest = Manifest {
             number,

@@ -27,14 +27,11 @@ impl ScriptOptions {
     /// The options of a script that starts from its own parameters.
     pub(crate) fn new(launch: &LaunchOptions) -> Self {
         Self {
-            init_from: None,
-            extends: false,
-            sends_parameters: false,
             node: launch.node.clone(),
             restarts: launch.restarts,
             modules_file: launch.modules_file.clone(),
             client_updates: launch.client_updates,
-            is_site: false,
+            ..Self::default()
         }
     }
 

@@ -108,9 +108,24 @@ fn what_was_left_out_is_cut_anew() {
     let [a, b, c] = [[1.0, 2.0, 3.0], [4.0, 5.0, 6.0], [7.0, 8.0, 9.0]];
     let (both, other) = ([10.0, 20.0, 30.0, 70.0, 80.0, 90.0], [40.0, 50.0, 60.0]);
     let files = vec![
-        write_shard(&*store, 3, 0, &[slice("v", 0, &a), slice("w", 0, &c)], &[left("5-0", &both)]).unwrap(),
-        write_shard(&*store, 3, 1, &[slice("v", 3, &b)], &[left("5-0", &other), left("6-1", &other)])
-            .unwrap(),
+        write_shard(
+            &*store,
+            3,
+            0,
+            &[slice("v", 0, &a), slice("w", 0, &c)],
+            &[left("5-0", &both)],
+            Content::Memory(&[]),
+        )
+        .unwrap(),
+        write_shard(
+            &*store,
+            3,
+            1,
+            &[slice("v", 3, &b)],
+            &[left("5-0", &other), left("6-1", &other)],
+            Content::Memory(&[]),
+        )
+        .unwrap(),
     ];
     write_manifest(&*store, &manifest(3, files)).unwrap();
     let checkpoint = Checkpoint::open(&store, 3).unwrap();

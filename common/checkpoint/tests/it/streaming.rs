@@ -6,7 +6,7 @@ use std::sync::Arc;
 use safetensors::SafeTensors;
 use windlass_checkpoint::{
     Checkpoint, Content, Damage, Kind, LeftPart, LocalStore, Request, SlicePart, Store, export, shard_file,
-    write_manifest, write_shard_with_script_state,
+    write_manifest, write_shard,
 };
 use windlass_common::plan::Schema;
 
@@ -36,7 +36,7 @@ fn tensors_that_span_pieces_are_written_read_and_exported_exactly() {
         };
         let residual = LeftPart { name: "0-0".into(), values: &values[part as usize * LEN..][..LEN] };
         let state = whole.slice(u64::from(shard) * half..u64::from(shard + 1) * half);
-        write_shard_with_script_state(&*store, 1, shard, &[slice], &[residual], state).unwrap()
+        write_shard(&*store, 1, shard, &[slice], &[residual], state).unwrap()
     });
     write_manifest(&*store, &manifest(1, files.into())).unwrap();
     let checkpoint = Checkpoint::open(&store, 1).unwrap();

@@ -87,7 +87,7 @@ pub(crate) fn write_shards(
                 updates: cut.updates,
             })
             .collect();
-        files.push(write_shard(store, number, shard, &parts, &[])?);
+        files.push(write_shard(store, number, shard, &parts, &[], Content::Memory(&[]))?);
     }
     Ok(files)
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use safetensors::tensor::{Dtype, TensorView};
 use windlass_checkpoint::{
-    Checkpoint, Damage, ShardFile, Store, TablesReader, manifest_file, newest, write_manifest, write_rows,
-    write_shard,
+    Checkpoint, Content, Damage, ShardFile, Store, TablesReader, manifest_file, newest, write_manifest,
+    write_rows, write_shard,
 };
 use windlass_common::embedding::{RecordKind, RowOptimizer, Table, TableSpec};
 use windlass_common::ids::{ShardId, TableId};
@@ -58,7 +58,9 @@ fn save_each(of_shards: &[&[Table]]) -> (Arc<FaultyStore>, Checkpoint) {
     let dense = [cut(0, "w", 0, 1)];
     let store = holding([1], &dense);
     let mut files = write_shards(&*store, 2, &dense).unwrap();
-    files.extend((1..shards).map(|shard| write_shard(&*store, 2, shard, &[], &[]).unwrap()));
+    files.extend(
+        (1..shards).map(|shard| write_shard(&*store, 2, shard, &[], &[], Content::Memory(&[])).unwrap()),
+    );
     for (ShardFile { shard, rows, .. }, tables) in files.iter_mut().zip(of_shards) {
         let parts = Vec::from_iter(tables.iter().map(|table| part(table, *shard, shards)));
         *rows = write_rows(&*store, 2, *shard, parts.iter().map(Into::into).collect()).unwrap();
