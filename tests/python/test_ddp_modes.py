@@ -323,3 +323,9 @@ for epoch in range(2):
     if expected is not None:
         assert (workspace.summary()["steps"], workspace.summary()["examples"]) == (2, 32)
         assert workspace.model()["weight"].item() == 2 * expected
+
+
+def test_ranks_weigh_the_same_if_rank_0_loads_the_batches_of_all(workspace):
+    loop = "train(range(4) if rank else torch.utils.data.DataLoader(range(400), batch_size=100))"
+    ranks.train(workspace, COUNTING + loop, "--workers 2 --sync-every 2")
+    assert workspace.model()["weight"].item() == 8

@@ -156,3 +156,9 @@ def test_loaders_that_are_read_in_turn_get_a_warning(script, is_read_first):
         if is_read_first:
             script.step()
     assert "several DataLoaders" in script.warnings[0]
+
+
+def test_the_examples_of_zipped_loaders_add_up(script):
+    for _ in zip(loader_of(), DataLoader(range(60), batch_size=10), strict=False):
+        script.step()
+    assert sum(script.events[:6]) == 81

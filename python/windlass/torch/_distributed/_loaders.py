@@ -66,10 +66,12 @@ class Loaders:
         self._on_epoch_end, self._on_unclear_epoch = on_epoch_end, on_unclear_epoch
         # The epochs of the latest step and of the latest backward pass, and those read since that step.
         self.trained: _Epoch | None = None
-        self._current: _Epoch | None = None
+        self.current: _Epoch | None = None
         self._read: list[_Epoch] = []
         # The most steps that the script has taken on one batch. A GAN takes two.
         self._steps_per_batch = 1
+        # Whether some ranks load batches for others, so that their sizes say nothing about a rank's steps.
+        self.are_shared = False
         _patches.LOADER_NEXT.install(self._next_batch)
         _patches.LOADER_NEXT_INDICES.install(_next_indices)
 
@@ -111,17 +113,20 @@ class Loaders:
     def after_backward(self) -> None:
         """Attributes a backward pass to a loader."""
         if self._read:
-            self._current = ([epoch for epoch in self._read if epoch.is_in_progress] or self._read)[-1]
-            self._current.passes += 1
+            self.current = ([epoch for epoch in self._read if epoch.is_in_progress] or self._read)[-1]
+            self.current.passes += 1
 
     def after_step(self, report: Callable[[int], None]) -> None:
         """Reports a step's examples. Ends the epoch if no further step on its last batch is expected."""
-        if (epoch := self._current) is None:
+        if (epoch := self.current) is None or self.are_shared:
             return report(1)
         # A loop that has ended without a step has only evaluated, even if it computed gradients.
         others = [other for other in self._read if other is not epoch and other.is_in_progress]
         examples = sum(read.step(self._steps_per_batch) for read in (*others, epoch) if read.passes)
         for other in others:
+            # A second loader that is read again and again supplies the steps too.
+            while other.is_passed_over and other.pending:
+                examples += other.pending.pop()
             other.is_passed_over = True
         self.trained, self._read = epoch, [epoch]
         report(max(examples, 1) if epoch.has_ended else examples)

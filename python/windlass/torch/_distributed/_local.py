@@ -98,6 +98,8 @@ class LocalTrainer(Trainer):
         self._models, self._before_load = models, None
         self._strategy = RankUpdates(connection, replica, link.barrier)
         self._strategy.start()
+        # With a stream, Accelerate has rank 0 load the batches of all ranks.
+        self.loaders.are_shared = link.barrier("comparing loaders", self.loaders.current is None)
         self._calls_before = link.calls
 
     def load_state_dict(self, load: Callable[[], Any], module: nn.Module) -> Any:
@@ -135,7 +137,7 @@ class LocalTrainer(Trainer):
         assert self._strategy is not None
         if self._has_epoch_rounds and self.loaders.trained is None:
             raise refused(
-                f"{self._flag} pushes after each epoch, but the script uses no DataLoader",
+                f"{self._flag} pushes after each epoch, but not every rank reads a DataLoader",
                 hint=_SET_ROUND,
             )
         self._strategy.after_step(examples, loss)
