@@ -1,5 +1,6 @@
 //! Trains the built-in recommender: look up a batch's rows, compute their gradients, push.
 
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::time::Instant;
 
@@ -28,6 +29,8 @@ pub(crate) fn train(
     let path = path.unwrap_or_else(|| PathBuf::from(&plan.data.path));
     let data =
         RatingData::load(&plan, schema, &path).context("could not load the data").or_exit(Exit::Input)?;
+    let [user_penalty, item_penalty] =
+        [&data.train.users, &data.train.items].map(|ids| RowPenalty::new(schema.row_penalty, ids));
     let mut batches = RatingBatches::new(&plan, data.train)?;
     let (mut bias, mut report) = (client.values(), WorkerReport::default());
     let mut next = client.pull(&mut bias).map_err(failure)?;
@@ -39,7 +42,9 @@ pub(crate) fn train(
         let rows = client.lookup(&[(Mf::USERS, &users), (Mf::ITEMS, &items)]).map_err(failure)?;
         let begun = emulation.begin();
         let targets = Vec::from_iter(values.iter().map(|&rating| schema.scale.score(rating)));
-        let gradients = model.gradients(bias[0], &rows[0], &rows[1], &targets);
+        let mut gradients = model.gradients(bias[0], &rows[0], &rows[1], &targets);
+        user_penalty.add_gradients(&users, &rows[0], &mut gradients.users, model.dim());
+        item_penalty.add_gradients(&items, &rows[1], &mut gradients.items, model.dim());
         emulation.finish(begun);
         let loss = gradients.squared_error * schema.scale.deviation.powi(2) as f32;
         check_loss(loss, step)?;
@@ -59,6 +64,32 @@ pub(crate) fn train(
     report.active_us = microseconds(began.elapsed());
     tracing::info!(steps = report.steps, "finished");
     Ok(report)
+}
+
+/// An L2 penalty of the same strength on every row, which shrinks rows with few ratings the most. Rows are updated only
+/// through their ratings, so each of those carries an equal part of it.
+struct RowPenalty(HashMap<u64, f32>);
+
+impl RowPenalty {
+    /// `ids` has the row of each training rating.
+    fn new(strength: f64, ids: &[u64]) -> Self {
+        let mut counts = HashMap::<u64, u32>::new();
+        if strength > 0.0 {
+            ids.iter().for_each(|&id| *counts.entry(id).or_default() += 1);
+        }
+        Self(counts.into_iter().map(|(id, count)| (id, (strength / f64::from(count)) as f32)).collect())
+    }
+
+    /// `rows` and `gradients` have `dim` elements for each id.
+    fn add_gradients(&self, ids: &[u64], rows: &[f32], gradients: &mut [f32], dim: usize) {
+        for ((id, row), gradient) in
+            ids.iter().zip(rows.chunks_exact(dim)).zip(gradients.chunks_exact_mut(dim))
+        {
+            if let Some(part) = self.0.get(id) {
+                gradient.iter_mut().zip(row).for_each(|(gradient, element)| *gradient += part * element);
+            }
+        }
+    }
 }
 
 /// The clients take turns in one order of all ratings, which is reshuffled every epoch. With fixed partitions, a fast

@@ -22,9 +22,11 @@ pub(super) const BATCH_SIZE: u32 = 256;
 const EPOCHS: f64 = 20.0;
 /// A small file gets more epochs, so that each worker takes this many steps.
 const STEPS_MIN: f64 = 400.0;
-/// This gives MovieLens 100K a weight decay of 0.1, which was better than 0.08 and 0.12.
-const DECAY_PER_NOISE: f64 = 0.4;
-const DECAY_MAX: f64 = 0.2;
+/// This gives MovieLens 100K a weight decay of 0.05.
+const DECAY_PER_NOISE: f64 = 0.2;
+const DECAY_MAX: f64 = 0.07;
+/// A bias is then estimated as if its row had this many more ratings at the mean.
+const ROW_PENALTY: f64 = 5.0;
 
 /// The columns with which to read a file that may have another layout than the plan's training file.
 pub(crate) fn columns_in(file: &Path, plan: &Plan) -> RatingColumns {
@@ -80,8 +82,9 @@ impl RunConfig {
         let flags = self.settings.ratings.clone();
         let columns =
             RatingColumns { user: flags.user_column, item: flags.item_column, rating: flags.rating_column };
+        let (test_path, row_penalty) = (self.test_path()?, flags.row_penalty.unwrap_or(ROW_PENALTY));
         plan.data.schema.ratings =
-            Some(RatingSchema { test_path: self.test_path()?, columns, ..RatingSchema::default() });
+            Some(RatingSchema { test_path, columns, row_penalty, ..RatingSchema::default() });
         plan.optimizer = self.recommender_optimizer(0.0)?;
         plan.model = MatrixFactorization::new(name, plan.optimizer).or_exit(Exit::Usage)?.spec();
         plan.schedule.rate = self.lr()?.unwrap_or(default_lr(plan));

@@ -100,6 +100,7 @@ pub(super) const RULES: &[Rule] = &[
     rule("user-column",        Recommender,     ANY,       Keeps(|c, p| p.ratings().is_some_and(|r| is_inherited(c, "user-column") || c.settings.ratings.user_column == r.columns.user))),
     rule("item-column",        Recommender,     ANY,       Keeps(|c, p| p.ratings().is_some_and(|r| is_inherited(c, "item-column") || c.settings.ratings.item_column == r.columns.item))),
     rule("rating-column",      Recommender,     ANY,       Keeps(|c, p| p.ratings().is_some_and(|r| is_inherited(c, "rating-column") || c.settings.ratings.rating_column == r.columns.rating))),
+    rule("row-penalty",        Recommender,     ANY,       Keeps(|c, p| c.settings.ratings.row_penalty.is_none_or(|penalty| p.ratings().is_some_and(|r| r.row_penalty == penalty)))),
 
     rule("workers",            All,             ANY,       Changes),
     rule("servers",            All,             ANY,       Changes),
@@ -243,7 +244,7 @@ impl Rule {
                  `--sync-every` and the federated modes",
             )),
             Recommender if !scope.is_recommender => Err(Failure::usage(format!("`--{}` requires `--model mf:FACTORS`", self.flag))
-                .with_hint("it describes a ratings file, so remove it or pass `--model mf:20`")),
+                .with_hint("it applies only to ratings, so remove it or pass `--model mf:20`")),
             _ if scope.is_recommender && !self.supports_ratings => Err(not_for_ratings(self.flag)),
             Custom if !scope.has_custom_model => Err(local_steps_need_a_script()),
             _ => Ok(()),

@@ -49,7 +49,7 @@ use crate::placement::{Placement, PlacementError};
 use crate::schedule::Schedule;
 
 /// The version of the plan's text.
-pub const FORMAT: u32 = 5;
+pub const FORMAT: u32 = 6;
 /// The oldest version that is read. A plan keeps its version: one without a schema has none, and its data are
 /// read as they were when it was made.
 pub const FORMAT_MIN: u32 = 2;
@@ -426,8 +426,22 @@ impl Plan {
                 "a boolean or categorical column requires format 5, but the plan has format {format}"
             )));
         }
+        if format < 6 && plan.ratings().is_some_and(|ratings| ratings.row_penalty != 0.0) {
+            return Err(PlanError::Text(format!(
+                "a row penalty requires format 6, but the plan has format {format}"
+            )));
+        }
         plan.check()?;
         Ok(plan)
+    }
+
+    /// The mode as users know it. DiLoCo is sync with local steps and an outer optimizer with Nesterov momentum.
+    pub fn mode_label(&self) -> String {
+        match (&self.mode, self.training.interval, self.optimizer) {
+            (Mode::Sync { .. }, Some(_), Optimizer::Nesterov(_)) => "diloco".to_owned(),
+            (Mode::Sync { .. }, Some(_), _) => format!("{} with local steps", self.mode),
+            _ => self.mode.to_string(),
+        }
     }
 
     /// What differs in the training of this plan and `other`; `None` if a checkpoint of one can be resumed

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Partition, Plan, PlanError};
 
-/// The layout and the scale of a run's ratings.
+/// The layout and the scale of a run's ratings, and the penalty that depends on their counts.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RatingSchema {
@@ -17,8 +17,15 @@ pub struct RatingSchema {
     /// The header of the training file, if it has one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub header: Vec<String>,
+    /// The L2 penalty that every row gets once per epoch, however many ratings it has. It is 0 before format 6.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub row_penalty: f64,
     /// How ratings relate to the model's scores.
     pub scale: RatingScale,
+}
+
+fn is_zero(number: &f64) -> bool {
+    *number == 0.0
 }
 
 /// The columns of a ratings file, each as a name or as a position from 1. Those that are `None` are detected.
@@ -72,7 +79,7 @@ impl Plan {
     }
 
     pub(super) fn check_ratings(&self) -> Result<(), PlanError> {
-        let Some(RatingSchema { scale, .. }) = self.ratings() else { return Ok(()) };
+        let Some(RatingSchema { scale, row_penalty, .. }) = self.ratings() else { return Ok(()) };
         let clients = &self.clients;
         if !((scale.mean + scale.deviation).is_finite() && scale.deviation > 0.0 && scale.min <= scale.max) {
             return PlanError::range(
@@ -80,6 +87,9 @@ impl Plan {
                 "",
                 "it needs a finite mean, a positive deviation, and min <= max",
             );
+        }
+        if !(row_penalty.is_finite() && *row_penalty >= 0.0) {
+            return PlanError::range("--row-penalty", row_penalty, "it must be finite and at least 0");
         }
         if clients.partition != Partition::Iid || clients.held_out > 0.0 || clients.feature_noise > 0.0 {
             return PlanError::range(

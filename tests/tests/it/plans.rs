@@ -3,7 +3,7 @@
 use windlass_common::embedding::{DIM_MAX, RowOptimizer, TABLES_MAX};
 use windlass_common::optimizer::Sgd;
 use windlass_common::plan::{
-    Every, FORMAT, Interval, KEEP_ALL, Membership, Mode, Plan, Share, Stale, StalenessScaling,
+    Every, FORMAT, Interval, KEEP_ALL, Membership, Mode, Plan, RatingSchema, Share, Stale, StalenessScaling,
 };
 use windlass_tests::cluster::{fedavg, local};
 use windlass_tests::sim::{Config, draw_tables};
@@ -71,6 +71,20 @@ fn encoded_columns_require_format_5_and_must_be_consistent() {
     assert!(parse(5, "member", &["red", "red"]).unwrap_err().contains("each category once"));
     assert!(parse(5, "color", &["red"]).unwrap_err().contains("only one type"));
     assert!(parse(5, "absent", &["red"]).unwrap_err().contains("one of the features"));
+}
+
+#[test]
+fn ratings_before_format_6_have_no_row_penalty() {
+    let text = |format, row_penalty| {
+        let mut plan = Plan { format, ..Plan::parse(FORMAT_3).unwrap() };
+        plan.data.schema.ratings = Some(RatingSchema { row_penalty, ..RatingSchema::default() });
+        plan.to_text()
+    };
+    let penalty = |text: &str| Plan::parse(text).map(|plan| plan.ratings().unwrap().row_penalty);
+    assert!(!text(5, 0.0).contains("row_penalty"));
+    assert_eq!((penalty(&text(5, 0.0)).unwrap(), penalty(&text(6, 5.0)).unwrap()), (0.0, 5.0));
+    assert!(penalty(&text(5, 5.0)).unwrap_err().to_string().contains("requires format 6"));
+    assert!(penalty(&text(6, -1.0)).unwrap_err().to_string().contains("--row-penalty"));
 }
 
 fn with_tables(seed: u64) -> Plan {

@@ -28,7 +28,7 @@ pub(super) type FileHashes = BTreeMap<String, String>;
 /// What a finished run must match to be reused.
 #[derive(Debug)]
 pub(super) enum Key {
-    /// The plan of a built-in model, which includes a fingerprint of the data. Its name is ignored.
+    /// The plan of a built-in model, which includes a fingerprint of the data. Its name and format are ignored.
     Plan(Box<Plan>),
     Script(Value),
 }
@@ -71,7 +71,8 @@ impl Record {
             && self.format == FORMAT
             && match key {
                 Key::Plan(plan) => run_dir::read_plan(&directory.join(PLAN_FILE)).is_ok_and(|stored| {
-                    Plan { name: plan.name.clone(), ..stored }.to_text() == plan.to_text()
+                    Plan { name: plan.name.clone(), format: plan.format, ..stored }.to_text()
+                        == plan.to_text()
                 }),
                 Key::Script(key) => {
                     self.key == *key && hash_files(self.sources.keys().map(PathBuf::from)) == self.sources
