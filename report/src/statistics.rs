@@ -109,13 +109,13 @@ fn between(from: &Cost, to: &Cost, share: f64, accuracy: f64) -> Cost {
     }
 }
 
-/// The mean of several curves `(x, y)`, each in order of x, where all of them have values.
+/// The mean of several curves `(x, y)`, each in order of x, from where all have begun. A curve that has ended keeps
+/// its last value, so the mean ends with that of the final results.
 pub(crate) fn mean_curve(curves: &[Vec<(f64, f64)>]) -> Vec<(f64, f64)> {
     let begin = curves.iter().map(|curve| curve.first().map_or(f64::INFINITY, |at| at.0));
-    let end = curves.iter().map(|curve| curve.last().map_or(f64::NEG_INFINITY, |at| at.0));
-    let (begin, end) = (begin.fold(f64::NEG_INFINITY, f64::max), end.fold(f64::INFINITY, f64::min));
+    let begin = begin.fold(f64::NEG_INFINITY, f64::max);
     let mut places: Vec<f64> = curves.iter().flatten().map(|at| at.0).collect();
-    places.retain(|x| (begin..=end).contains(x));
+    places.retain(|&x| x >= begin);
     places.sort_by(f64::total_cmp);
     places.dedup();
     let count = curves.len() as f64;
@@ -197,9 +197,9 @@ mod tests {
     }
 
     #[test]
-    fn a_mean_curve_covers_what_all_curves_cover() {
+    fn a_mean_curve_ends_with_the_mean_of_the_last_values() {
         let curves = [vec![(0.0, 0.0), (2.0, 2.0), (9.0, 9.0)], vec![(1.0, 3.0), (3.0, 5.0)]];
-        assert_eq!(mean_curve(&curves), [(1.0, 2.0), (2.0, 3.0), (3.0, 4.0)]);
+        assert_eq!(mean_curve(&curves), [(1.0, 2.0), (2.0, 3.0), (3.0, 4.0), (9.0, 7.0)]);
         assert_eq!(mean_curve(&curves[..1]), curves[0]);
         assert_eq!(mean_curve(&[]), []);
         assert_eq!(mean_curve(&[vec![], curves[0].clone()]), []);

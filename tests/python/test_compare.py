@@ -136,3 +136,40 @@ def test_the_first_screen_has_the_conclusion_and_the_main_figure(workspace, flag
     for width in WIDTHS:
         page.set_viewport_size({"width": width, "height": 720})
         assert layout_problems(page) == [], width
+
+
+def test_uploads_for_evaluations_are_not_training_traffic(workspace):
+    source = """
+    import torch, windlass.torch
+    model = torch.nn.Linear(100_000, 1, bias=False)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
+    loader = torch.utils.data.DataLoader(torch.rand(40, 100_000), batch_size=2)
+    for x in windlass.torch.join(model, optimizer, loader, evaluate=lambda model: 0.5):
+        model(x).mean().backward()
+        optimizer.step()
+    """
+    workspace.train(source, "--workers 2 --servers 1 --evaluate-every 4")
+    gradients = 10 * 2 * 100_000 * 4
+    # The uploads would add half as much again.
+    for totals in workspace.summary(), workspace.events("evaluation point")[-1]:
+        assert gradients <= totals["payload_bytes_up"] < 1.05 * gradients
+        assert gradients <= totals["wire_bytes_up"] < 1.3 * gradients
+
+
+def test_a_comparison_in_which_every_run_fails_is_an_error(workspace):
+    script = workspace.write(FEDERATED.replace("return [", "return [1 / 0 + "))
+    command = "windlass compare --modes fedavg,fedbuff --out out --".split()
+    assert "every run of the comparison has failed" in workspace.run(*command, *script, code=5).stderr
+    assert len(workspace.json("out/report.json")["modes"]) == 2
+
+
+def test_a_curve_ends_with_the_final_model(workspace):
+    _, modes, _ = compare(workspace, "--modes async --workers 4 --seeds 3 --epochs 1 --no-baselines")
+    for run in modes["async"]["runs"]:
+        seconds = [point["seconds"] for point in run["curve"]]
+        assert seconds[-1] == max(seconds)
+        assert (
+            run["curve"][-1]["loss"]
+            == run["at_end"]["loss"]
+            == workspace.summary(run["directory"])["test_loss"]
+        )

@@ -58,6 +58,9 @@ def test_check_names_the_stage_that_fails_and_does_not_use_the_invitation(study)
     assert "proxy" not in check(study, HTTPS_PROXY=restrictive.url, NO_PROXY=HOST)[0]
     for url in proxy.url.replace("secret", "wrong"), restrictive.url:
         assert "the proxy stage failed" in check(study, code=4, HTTPS_PROXY=url)[1].stderr
+    for url in proxy.url, proxy.url.replace("http:", "socks5:"):
+        done = check(study, code=None, HTTPS_PROXY=url.replace(":secret", "@clinic.test:secret"))[1]
+        assert "proxy" in done.stdout and "secret" not in done.stdout + done.stderr
 
     workspace.run("windlass", "revoke", "study", "s0")
     assert "identity         failed: the organizer has revoked s0" in check(study, code=4)[1].stdout

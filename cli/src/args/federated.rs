@@ -40,7 +40,7 @@ pub(crate) struct FederatedFlags {
     /// Number of fedavg rounds [default: from --epochs]
     #[arg(long, value_name = "N")]
     pub(crate) rounds: Option<u64>,
-    /// Fraction of the clients in each fedavg round; 0 means one client [default: 0.1; scripts: 1]
+    /// Fraction of the clients in each fedavg round; 0 means one client [default: 1; with --clients: 0.1]
     #[arg(long, value_name = "FRACTION", conflicts_with = "cohort")]
     pub(crate) fraction: Option<f64>,
     /// Number of clients in each fedavg round, instead of --fraction

@@ -15,7 +15,7 @@ use crate::launcher::rendezvous::{Node, Rank, Rendezvous, shared};
 use crate::launcher::signals::Interrupts;
 use crate::launcher::{self, LaunchOptions, Start, identities};
 use crate::run_dir::aborted_start;
-use crate::run_dir::{MODEL_FILE, PLAN_FILE, read_plan};
+use crate::run_dir::{COMPLETE_FILE, MODEL_FILE, PLAN_FILE, read_plan, write_whole};
 use crate::ui::{print, shell};
 
 /// Runs `windlass join`.
@@ -38,11 +38,20 @@ pub(super) async fn run(flags: &JoinFlags, given: Given, started: SystemTime) ->
     if run.join(MODEL_FILE).exists() {
         return report_complete(&config, run, &node);
     }
+    let is_remote = node.rank.rank > 0 && !node.shares_directory();
+    if is_remote && run.join(COMPLETE_FILE).exists() {
+        // Otherwise, this command could join the next run at the same address.
+        let run = shell::path(run);
+        return print(&format!(
+            "{run} is complete\nTo join a new run of this name, remove that directory on every node.\n"
+        ));
+    }
     let options =
         LaunchOptions { node: Some(node.clone()), ..LaunchOptions::from_flags(&flags.train, started) };
     check_target(&config, run, &node, &options)?;
     if node.rank.rank > 0 {
-        return launcher::follow(&config, run, &node, &options, &mut interrupts).await;
+        launcher::follow(&config, run, &node, &options, &mut interrupts).await?;
+        return if is_remote { write_whole(run, COMPLETE_FILE, "") } else { Ok(()) };
     }
 
     shared::clear(run);

@@ -7,9 +7,10 @@ use std::path::Path;
 
 use windlass_common::exit::Exit;
 use windlass_common::ids::ShardId;
-use windlass_common::plan::{Partition, Plan, Scale};
+use windlass_common::plan::{Partition, Plan};
 
 use crate::args::{Given, PlanFlags};
+use crate::config::study::is_fitted;
 use crate::config::{Memory, Planned, RunConfig};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::script;
@@ -18,7 +19,8 @@ use crate::ui::format::{counted, grouped};
 
 /// Runs `windlass plan`, which checks the flags as `windlass train` does.
 pub(super) async fn run(flags: &PlanFlags, given: Given) -> Outcome<()> {
-    let config = RunConfig::new(&flags.source, given)?;
+    let mut config = RunConfig::new(&flags.source, given)?;
+    config.has_sample = config.settings.federated.partition == Partition::Own;
     let name = flags.source.name.clone().unwrap_or_else(|| config.base_name());
     let model_spec = match config.workload.script() {
         Some(_) if flags.out.is_some() => {
@@ -34,9 +36,9 @@ pub(super) async fn run(flags: &PlanFlags, given: Given) -> Outcome<()> {
     };
     let Planned { mut plan, scorer, ratings } = config.plan(&name, model_spec.as_ref())?;
     // With private data, means and deviations must be pooled over the workers. A fixed divisor need not be.
-    let has_means = |scale: &Scale| scale.means.iter().any(|&mean| mean != 0.0);
+    let is_convolution = plan.model.variables.first().is_some_and(|first| first.shape.len() > 2);
     plan.data.schema.to_be_pooled =
-        plan.clients.partition == Partition::Own && plan.data.schema.scale.as_ref().is_some_and(has_means);
+        config.has_sample && !is_convolution && plan.data.schema.scale.as_ref().is_some_and(is_fitted);
     if let Some(file) = &flags.out {
         create(file, &plan.to_text())?;
     } else if !flags.table {

@@ -117,7 +117,12 @@ fn sweep(flag: &str, records: &[(Vec<Setting>, RunRecord)]) -> Outcome<Sweep> {
 fn rows(records: Vec<(Vec<Setting>, RunRecord)>, sweep: Option<&Sweep>) -> Vec<Row> {
     let mut rows: Vec<(Vec<Setting>, Vec<u64>, Row)> = Vec::new();
     for (settings, record) in records {
-        let name = ModeName::of(&record.plan.mode).to_string();
+        let diloco = ModeName::Diloco.to_string();
+        let name = if record.plan.mode_label() == diloco {
+            diloco
+        } else {
+            ModeName::of(&record.plan.mode).to_string()
+        };
         let sweep_value = sweep.map(|sweep| value(&settings, &sweep.flag).to_owned());
         let index = rows.iter().position(|(of_row, seeds, row)| {
             (&row.name, &row.sweep_value) == (&name, &sweep_value)

@@ -5,11 +5,11 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use windlass_common::optimizer::{Momentum, Optimizer};
-use windlass_common::plan::{Mode, Plan, Share};
+use windlass_common::plan::{Goal, Mode, Plan, Share};
 use windlass_common::records::Summary;
 
 use crate::args::TrainFlags;
-use crate::config::RunConfig;
+use crate::config::{RunConfig, warn_if_never_evaluated};
 use crate::dashboard;
 use crate::error::Outcome;
 use crate::evaluation::dataset::is_built_in;
@@ -59,6 +59,13 @@ pub(super) async fn launch(
         ));
     }
     let summary = run.execute(interrupts).await?;
+    if plan.is_open() {
+        let length = match plan.goal() {
+            Goal::Rounds(_) => Goal::Rounds(summary.rounds),
+            Goal::Examples(_) => Goal::Examples(summary.examples),
+        };
+        warn_if_never_evaluated(config.settings.optimization.evaluate_every, length);
+    }
     let lacks_accuracy = summary.launcher.evaluations.iter().all(|found| found.metrics.accuracy.is_none());
     let unused_target = (!target.is_empty() && lacks_accuracy)
         .then(|| "--target had no effect, because the script's `evaluate` reported no accuracy".to_owned());
@@ -84,7 +91,7 @@ pub(super) async fn launch(
         (format_summary(&summary, plan.data.validation > 0), next_steps(&plan, &directory, &summary, repeat));
     print(&format!(
         "{name}, {}, {servers}, {workers}: finished in {elapsed}\n{table}\n{next_steps}",
-        plan.mode
+        plan.mode_label()
     ))
 }
 

@@ -5,6 +5,9 @@ use windlass_common::ids::ClientId;
 use windlass_common::plan::{Fedavg, Goal, LocalWork, Mode, Plan};
 use windlass_worker::federated::{drops_out, planned_work};
 
+use crate::ui::format::counted;
+use crate::ui::remark_once;
+
 /// The rounds whose examples are counted exactly. Later ones are assumed to have the same mean.
 const COUNTED_ROUNDS_MAX: u64 = 1000;
 /// By default, models are evaluated this often per epoch, within limits for the whole run.
@@ -46,8 +49,17 @@ impl Budget {
             EvaluateEvery::Default => (plan.data.train_examples / EVALUATIONS_PER_EPOCH)
                 .clamp(examples / EVALUATIONS_MAX, examples / EVALUATIONS_MIN)
                 as f64,
-            EvaluateEvery::Examples(examples) => examples as f64,
-            EvaluateEvery::Rounds(rounds) => rounds as f64 * per_round,
+            EvaluateEvery::Examples(every) => {
+                warn_if_never_evaluated(Some(every), Goal::Examples(examples));
+                every as f64
+            }
+            EvaluateEvery::Rounds(every) => {
+                warn_if_never_evaluated(
+                    Some(every),
+                    Goal::Rounds((examples as f64 / per_round).round() as u64),
+                );
+                every as f64 * per_round
+            }
         };
         // FedAvg has no models between two rounds, so the other modes may be evaluated more often.
         let interval = if wanted > per_round { (wanted / per_round).round() * per_round } else { wanted };
@@ -142,4 +154,16 @@ fn rounds_for(plan: &Plan, fedavg: &Fedavg, examples: u64) -> u64 {
         sum += next;
     }
     if sum == 0.0 { 1 } else { (examples / sum * COUNTED_ROUNDS_MAX as f64).round() as u64 }
+}
+
+/// Warns if `--evaluate-every` exceeds `length`, the rounds or examples of the run.
+pub(crate) fn warn_if_never_evaluated(evaluate_every: Option<u64>, length: Goal) {
+    let unit = if let Goal::Rounds(_) = length { "round" } else { "example" };
+    if let Some(every) = evaluate_every.filter(|&every| every > length.total()) {
+        remark_once(&format!(
+            "warning: `--evaluate-every {every}` counts {unit}s, and the run has only {}, so no model is evaluated during \
+             training\nhint: pass a smaller number of {unit}s",
+            counted(length.total(), unit)
+        ));
+    }
 }

@@ -12,6 +12,7 @@ use windlass_common::plan::{
 use windlass_worker::data::{self, Dataset, Scaling};
 use windlass_worker::models::by_name;
 
+use super::budget::warn_if_never_evaluated;
 use super::model_spec::ModelSpec;
 use super::run_config::{RunConfig, Workload, data_source, utf8};
 use super::settings::default_shards_per_server;
@@ -82,6 +83,11 @@ impl RunConfig {
         if scorer.is_some() {
             self.lengthen_short_run(&mut plan);
             self.note_pixel_scaling(&plan);
+        }
+        self.warn_if_one_client_per_round(&plan);
+        // A comparison checks its budget instead.
+        if !plan.is_open() && !self.is_compared {
+            warn_if_never_evaluated(self.settings.optimization.evaluate_every, plan.goal());
         }
         Ok(Planned { plan, scorer, ratings })
     }
@@ -256,7 +262,11 @@ impl RunConfig {
     pub(super) fn scale_of(&self, schema: &Schema, model: &Model, train: &Dataset) -> Option<Scale> {
         // A convolution mixes neighboring features, so they must all have the same scale.
         let is_shared = model.variables.first().is_some_and(|first| first.shape.len() > 2);
-        let scaling = self.scaling(ScaleFlag::Auto)?;
+        let scaling = match self.scaling(ScaleFlag::Auto)? {
+            // A sample only defines the columns, so its values may not decide whether they are standardized.
+            Scaling::Auto if self.has_sample && !is_shared => Scaling::Standard,
+            scaling => scaling,
+        };
         if is_shared { train.scale(scaling, true) } else { column_scale(schema, train, scaling) }
     }
 

@@ -9,7 +9,7 @@ use super::model_spec::ModelSpec;
 use super::run_config::RunConfig;
 use crate::args::{HostingFlag, ModeName, OrInf, StragglerWorkFlag, TrainingFlags, WeightingFlag};
 
-/// The default fraction of the clients in a round (McMahan et al. 2017). A script's default is all of them.
+/// The default fraction of `--clients` in a round (McMahan et al. 2017). Otherwise, the default is all clients.
 const FRACTION: f64 = 0.1;
 /// The default batch size of a client.
 const LOCAL_BATCH_SIZE: u32 = 10;
@@ -112,7 +112,8 @@ fn cohort(config: &RunConfig, script: Option<&ModelSpec>) -> u32 {
     let initial_clients = script.map_or(flags.clients, |script| script.clients).unwrap_or(workers);
     let of_fraction = |fraction| cohort_of(fraction, initial_clients);
     flags.cohort.or(flags.fraction.map(of_fraction)).unwrap_or_else(|| match script {
-        None => of_fraction(FRACTION),
+        None if flags.clients.is_some() => of_fraction(FRACTION),
+        None => flags.ask.map_or(workers, |asked| asked.min(workers)),
         Some(spec) => spec.cohort.or(spec.fraction.map(of_fraction)).unwrap_or(clients(config, script).count),
     })
 }

@@ -19,6 +19,7 @@ mod run_config;
 mod settings;
 pub(crate) mod study;
 
+pub(crate) use budget::warn_if_never_evaluated;
 pub(crate) use comparison::Conditions;
 pub(crate) use data::Planned;
 pub(crate) use memory::{Memory, MemoryFloor};

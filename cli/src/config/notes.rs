@@ -1,6 +1,6 @@
-//! Adjusts or points out defaults that may not suit a CSV file.
+//! Adjusts or points out settings that may not suit a run.
 
-use windlass_common::plan::{Plan, Scale};
+use windlass_common::plan::{Mode, Plan, Scale};
 
 use super::model_choice::DEFAULT_MODEL;
 use super::run_config::RunConfig;
@@ -39,10 +39,30 @@ impl RunConfig {
         }
     }
 
+    /// Warns if the default fraction leaves FedAvg nothing to average.
+    pub(super) fn warn_if_one_client_per_round(&self, plan: &Plan) {
+        let (flags, clients) = (&self.settings.federated, plan.clients.count);
+        let is_default = flags.clients.is_some() && flags.fraction.is_none() && flags.cohort.is_none();
+        if is_default && clients > 1 && matches!(&plan.mode, Mode::Fedavg(fedavg) if fedavg.cohort == 1) {
+            remark_once(&format!(
+                "warning: the default `--fraction 0.1` selects one of the {clients} clients per round, so nothing is \
+                 averaged\nhint: pass `--fraction 1` to train all clients in every round"
+            ));
+        }
+    }
+
     /// Points out that a wide table of small integers is treated as images.
     pub(super) fn note_pixel_scaling(&self, plan: &Plan) {
         let is_pixels = |scale: &Scale| scale.deviations.iter().all(|&deviation| deviation == 255.0);
-        if self.settings.data.scale.is_none() && plan.data.schema.scale.as_ref().is_some_and(is_pixels) {
+        let is_undivided =
+            self.has_sample && plan.data.schema.scale.is_none() && !plan.data.schema.features.is_empty();
+        if self.settings.data.scale.is_none() && is_undivided {
+            remark_once(
+                "warning: the sample looks like pixels between 0 and 1, so the sites' features are not scaled\nhint: pass \
+                 `--scale pixels` if theirs range up to 255, and `--scale none` if not",
+            );
+        } else if self.settings.data.scale.is_none() && plan.data.schema.scale.as_ref().is_some_and(is_pixels)
+        {
             remark_once(
                 "note: the features are divided by 255; if they are not 8-bit pixels, try `--scale standard`",
             );

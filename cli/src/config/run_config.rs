@@ -95,6 +95,8 @@ pub(crate) struct RunConfig {
     pub(super) evaluations_per_epoch: u64,
     /// Whether the run is part of a comparison, so that its length must not depend on its mode or its workers.
     pub(super) is_compared: bool,
+    /// Whether `--data` is only a sample of what the workers have, as in a study.
+    pub(crate) has_sample: bool,
     /// In a comparison, this replaces the length and the evaluation interval in `settings`.
     pub(crate) budget: Option<Budget>,
     /// In a comparison, the updates after which `train_clients` stops in a federated mode without rounds.
@@ -166,6 +168,7 @@ impl RunConfig {
             server_nodes: 0,
             evaluations_per_epoch: 1,
             is_compared: false,
+            has_sample: false,
             budget: None,
             client_updates: None,
         }

@@ -69,6 +69,7 @@ pub(crate) fn new_plan(
     let rule = std::mem::take(&mut settings.federated.aggregate);
     let given_here = given.filter(|flag| !is_listed(flag, SERVE_CHANGEABLE));
     let mut config = RunConfig::new(&source, given_here)?;
+    config.has_sample = true;
     match script {
         Some(_) => config.workload = Workload::Script { command: Vec::new() },
         None => config.init_from.clone_from(&flags.init_from),
@@ -134,11 +135,6 @@ fn make_study(plan: &mut Plan) -> Outcome<()> {
     } else {
         plan.training.passes = f64::INFINITY;
     }
-    // Only the divisor of pixels does not depend on the sample.
-    let is_fitted = |scale: &Scale| {
-        scale.means.iter().any(|&mean| mean != 0.0)
-            || scale.deviations.iter().any(|&deviation| deviation != 255.0)
-    };
     plan.data.schema.to_be_pooled = plan.data.schema.scale.as_ref().is_some_and(is_fitted);
     if plan.data.schema.to_be_pooled
         && plan.model.variables.first().is_some_and(|first| first.shape.len() > 2)
@@ -147,6 +143,12 @@ fn make_study(plan: &mut Plan) -> Outcome<()> {
             .with_hint("use `--scale pixels` or `--scale none`"));
     }
     Ok(())
+}
+
+/// Whether a scale depends on the data that it was computed from. Only the divisor of pixels does not.
+pub(crate) fn is_fitted(scale: &Scale) -> bool {
+    scale.means.iter().any(|&mean| mean != 0.0)
+        || scale.deviations.iter().any(|&deviation| deviation != 255.0)
 }
 
 /// The plan of a combiner below a server with this plan.

@@ -162,6 +162,22 @@ fn fedavg_has_the_documented_defaults() {
 }
 
 #[test]
+fn without_clients_every_worker_is_in_each_round() {
+    for (flags, cohort) in [("", 3), ("--clients 3", 1), ("--fraction 0.1", 1), ("--ask 2", 2)] {
+        assert_eq!(fedavg(draft(&format!("--mode fedavg --workers 3 {flags}"))).cohort, cohort, "{flags}");
+    }
+}
+
+#[test]
+fn runs_with_local_steps_are_not_called_sync() {
+    let label = |flags| script_plan(flags, "updates").mode_label();
+    assert_eq!(
+        ["", "--mode diloco", "--sync-every 5"].map(label),
+        ["sync", "diloco", "sync with local steps"]
+    );
+}
+
+#[test]
 fn diloco_is_a_preset_that_flags_override() {
     let plan = draft("--mode diloco --push-codec bf16 --in-flight 2 -- script");
     let interval = plan.training.interval.unwrap();
@@ -352,6 +368,7 @@ fn every_fixed_flag_may_be_repeated_but_not_changed() {
         ("--model mf:4", "user-column", "a", "b"),
         ("--model mf:4", "item-column", "a", "b"),
         ("--model mf:4", "rating-column", "a", "b"),
+        ("--model mf:4", "row-penalty", "1", "2"),
         ("--model mf:4", "optimizer", "adam", "adagrad"),
         ("--model mf:4", "weight-decay", "0.1", "0.2"),
         ("", "compute-threads", "2", "3"),

@@ -139,7 +139,7 @@ impl RunFiles {
 impl RunSnapshot {
     fn add_log(&mut self, plan: &Plan, history: &History, evaluations: &[Evaluation]) {
         let run = &mut self.run;
-        (run.model, run.mode) = (plan.model.name.clone(), plan.mode.to_string());
+        (run.model, run.mode) = (plan.model.name.clone(), plan.mode_label());
         run.is_custom_model = plan.model.name == OWN_MODEL;
         (run.is_federated, run.shards) = (plan.mode.local().is_some(), processes::planned_shards(plan));
         (run.curve, run.marks, run.rounds) =

@@ -90,10 +90,11 @@ pub(super) fn record_success(
             _ => {}
         }
         // The final model is always the last evaluation, even if it falls between two evaluation points.
-        // A script may also have loaded other weights after its last step.
-        let is_reloaded = |last: &Evaluation| plan.training.share.is_some() && last.metrics != result.metrics;
-        if launcher.evaluations.last().is_none_or(|last| last.examples < result.examples || is_reloaded(last))
-        {
+        // It also differs from the last point if a script has loaded other weights since, or a shard has applied more.
+        let differs = |last: &Evaluation| {
+            last.examples < result.examples || plan.ratings().is_none() && last.metrics != result.metrics
+        };
+        if launcher.evaluations.last().is_none_or(differs) {
             json_lines::print_evaluation(&result, options)?;
             MetricsWriter::new(directory, plan).add_evaluation(&result);
             launcher.evaluations.push(result);

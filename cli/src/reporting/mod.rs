@@ -72,6 +72,12 @@ pub(crate) enum Run {
 }
 
 impl Row {
+    /// Whether any run has trained to its end or to the time limit.
+    pub(crate) fn has_result(&self) -> bool {
+        use windlass_report::Outcome::{Completed, TimedOut};
+        self.records().any(|record| matches!(record.status, Completed | TimedOut { .. }))
+    }
+
     fn records(&self) -> impl Iterator<Item = &RunRecord> {
         self.runs
             .iter()

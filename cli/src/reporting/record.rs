@@ -173,9 +173,9 @@ impl RunRecord {
         };
         let steps = if matches!(self.plan.mode, Mode::Fedavg(_)) { summary.rounds } else { summary.steps };
         let last = self.final_evaluation();
-        // Rounds that are abandoned at the end come after the last step, and have an evaluation point.
-        let last_point = last.and_then(|last| self.timeline.point(last.point?));
-        let at_us = summary.last_step_us.max(last_point.map_or(0, |(at_us, _)| at_us));
+        // An evaluation point can follow the last step of shard 0, for example if the last rounds are abandoned.
+        let points = self.evaluations.iter().filter_map(|evaluation| self.timeline.point(evaluation.point?));
+        let at_us = points.map(|(at_us, _)| at_us).fold(summary.last_step_us, u64::max);
         let metrics = last.map(|last| last.metrics.clone()).unwrap_or_default();
         Some(self.point(at_us, (steps, summary.pushes, summary.examples), Some(cost), &metrics))
     }

@@ -308,8 +308,12 @@ impl List {
         self.add_some("missing", schema.missing.as_ref().map(|_| "mean"));
         self.add_some("scale", schema.scale.as_ref().map(digest));
         // The fingerprint covers the choice of columns, and the scale follows from the ratings.
-        if let Some(RatingSchema { test_path, columns: _, header: _, scale: _ }) = &schema.ratings {
+        if let Some(RatingSchema { test_path, columns: _, header: _, row_penalty, scale: _ }) =
+            &schema.ratings
+        {
             self.add_some("test-data", test_path.as_ref());
+            self.of(SettingKind::Training).add("row-penalty", row_penalty);
+            self.of(SettingKind::Data);
         }
         self.add_unless("validation", *validation, 0);
         self.add("partition", partition);

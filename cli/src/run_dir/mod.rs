@@ -34,6 +34,8 @@ pub(crate) const TENSORBOARD_FILE: &str = "events.out.tfevents.windlass";
 pub(crate) const COORDINATOR_FILE: &str = "coordinator";
 /// An observer's identity, while the run is in progress.
 pub(crate) const OBSERVER_FILE: &str = "observer.pem";
+/// Exists on a node with a run directory of its own, once the run is complete.
+pub(crate) const COMPLETE_FILE: &str = "complete";
 /// The subdirectory with the output of each process.
 pub(crate) const LOGS: &str = "logs";
 

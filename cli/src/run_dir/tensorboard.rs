@@ -107,7 +107,7 @@ type Named<T> = Vec<(&'static str, T)>;
 fn hyperparameters(plan: &Plan) -> (Named<String>, Named<f64>) {
     let (cluster, codecs) = (&plan.cluster, plan.codecs);
     let mut texts = vec![
-        ("mode", plan.mode.to_string()),
+        ("mode", plan.mode_label()),
         ("push_codec", codecs.push.to_string()),
         ("pull_codec", codecs.pull.to_string()),
     ];

@@ -649,6 +649,16 @@ pub struct Meter {
     /// Microseconds in which its shards read pushes, updated values and answered.
     #[serde(skip)]
     pub shards_us: u64,
+    /// The part of `wire_up` that scripts have uploaded for evaluations, checkpoints and the final model.
+    #[serde(skip)]
+    pub published: u64,
+}
+
+impl Meter {
+    /// The UDP payload bytes received, without the published ones.
+    pub fn training_wire_up(&self) -> u64 {
+        self.wire_up.saturating_sub(self.published)
+    }
 }
 
 /// Why a run ended.

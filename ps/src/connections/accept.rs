@@ -150,7 +150,7 @@ async fn stream_task(connection: Connection, mut stream: (FrameSender, FrameRece
                     if let Err(error) = call_stream::serve(
                         session,
                         header.envelope(),
-                        (connection, shared.is_study),
+                        (connection, shared.is_study, Arc::clone(&shared.meters)),
                         stream,
                         link,
                     )

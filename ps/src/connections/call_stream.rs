@@ -14,6 +14,7 @@ use windlass_ps_core::shard::{Event, Reply, ScriptRequest, ScriptRequestKind, Sc
 use windlass_transport::{Connection, FrameReceiver, FrameSender, Role, bytes_of};
 
 use crate::connections::error::SessionError;
+use crate::connections::meter::Meters;
 use crate::connections::permissions::{check_site, forbidden};
 use crate::connections::read_while_writing;
 use crate::connections::reply_payload::encode_rows;
@@ -33,7 +34,7 @@ const GROWTH_FLOATS: usize = 1 << 20;
 pub(crate) async fn serve(
     session: SessionId,
     envelope: Envelope,
-    (connection, is_study): (Connection, bool),
+    (connection, is_study, meters): (Connection, bool, Arc<Meters>),
     (sender, receiver): (FrameSender, FrameReceiver),
     (shard, shards): (ShardHandle, u32),
 ) -> Result<(), SessionError> {
@@ -41,7 +42,7 @@ pub(crate) async fn serve(
     let peer = connection.peer();
     shard.attach(session, replies.clone(), connection);
     let writing = write((envelope, shard.intake.shape.shard), sender, outgoing);
-    let mut reader = Reader { session, peer, is_study, receiver, shard, shards };
+    let mut reader = Reader { session, peer, is_study, receiver, shard, shards, meters };
     let result = read_while_writing(reader.run(), writing).await;
     if let Err(SessionError::Refused(reason)) = &result {
         let _ = replies.try_send(Reply::Rejected { sequence: None, reason: reason.clone() }.into());
@@ -57,6 +58,7 @@ struct Reader {
     receiver: FrameReceiver,
     shard: ShardHandle,
     shards: u32,
+    meters: Arc<Meters>,
 }
 
 impl Reader {
@@ -122,6 +124,7 @@ impl Reader {
             slices.push(Arc::new(values));
         }
         let part = self.read_blob(part_bytes).await?;
+        self.meters.add_published(found);
         Ok(Upload {
             number,
             slices,

@@ -16,6 +16,8 @@ pub(crate) struct Meters {
     bytes: Mutex<Inner>,
     /// Time that all shards of this server have worked, in nanoseconds.
     shards_ns: AtomicU64,
+    /// The payload bytes of all uploads.
+    published: AtomicU64,
     /// Those of the shards and standbys of this lineage.
     recorders: Mutex<BTreeMap<Source, Arc<Mutex<Recorder>>>>,
 }
@@ -50,7 +52,8 @@ impl Meters {
             !ended
         });
         inner.open = open;
-        Meter { shards_us: self.shards_ns.load(Ordering::Relaxed) / 1000, ..sum }
+        let published = self.published.load(Ordering::Relaxed);
+        Meter { shards_us: self.shards_ns.load(Ordering::Relaxed) / 1000, published, ..sum }
     }
 
     /// A new recorder, which is reported until [`forget_recorders`](Self::forget_recorders).
@@ -75,6 +78,11 @@ impl Meters {
         self.recorders.lock().values().map(|recorder| recorder.lock().take()).collect()
     }
 
+    /// Adds the payload of an upload.
+    pub(crate) fn add_published(&self, bytes: u64) {
+        self.published.fetch_add(bytes, Ordering::Relaxed);
+    }
+
     /// Adds time that a shard has worked.
     pub(crate) fn worked(&self, time: Duration) {
         self.shards_ns.fetch_add(time.as_nanos() as u64, Ordering::Relaxed);
@@ -88,6 +96,6 @@ fn plus(sum: Meter, connection: &Connection) -> Meter {
         payload_down: sum.payload_down + stats.payload_sent,
         wire_up: sum.wire_up + stats.wire_received,
         wire_down: sum.wire_down + stats.wire_sent,
-        shards_us: 0,
+        ..Meter::default()
     }
 }

@@ -59,7 +59,7 @@ impl EvaluationPoints {
             examples_wasted,
             payload_bytes_up: sum(|meter| meter.payload_up),
             payload_bytes_down: sum(|meter| meter.payload_down),
-            wire_bytes_up: sum(|meter| meter.wire_up),
+            wire_bytes_up: sum(Meter::training_wire_up),
             wire_bytes_down: sum(|meter| meter.wire_down),
         };
         Some(EventLine { at_us, event: Event::EvaluationPoint(point) })

@@ -78,7 +78,7 @@ fn time_shares(workers: &[(WorkerId, WorkerReport)], shards: u32, shards_us: u64
 
 impl Tally {
     pub(crate) fn new(plan: &Plan) -> Self {
-        Self { mode: plan.mode.to_string(), by_client: plan.mode.local().is_some(), ..Self::default() }
+        Self { mode: plan.mode_label(), by_client: plan.mode.local().is_some(), ..Self::default() }
     }
 
     pub(crate) fn examples(&self) -> u64 {
@@ -278,7 +278,7 @@ impl Tally {
             train_loss: status.loss,
             payload_bytes_up: status.meter.payload_up,
             payload_bytes_down: status.meter.payload_down,
-            wire_bytes_up: status.meter.wire_up,
+            wire_bytes_up: status.meter.training_wire_up(),
             wire_bytes_down: status.meter.wire_down,
             staleness_mean: self.staleness_mean(),
             staleness_p95: self.staleness_p95(),

@@ -56,6 +56,10 @@ class Hello:
     sends_parameters: bool
     # Whether this process is a site of a study.
     is_site: bool
+    # Whether this worker has a launcher of its own, under `windlass join`.
+    is_node: bool
+    # Whether the servers' optimizer has weight decay.
+    has_weight_decay: bool
 
     @property
     def is_federated(self) -> bool:

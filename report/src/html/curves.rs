@@ -93,8 +93,8 @@ pub(crate) fn accuracy(comparison: &Comparison, all: &[Series], spent: Spent) ->
         Measure::Loss => lowest_of_losses(&lines),
     };
     let mut caption = String::from(
-        "Thin lines are individual runs. Thick lines are the mean of the completed runs, over the range that all \
-         of them cover. ",
+        "Thin lines are individual runs. Thick lines are the mean of the completed runs, in which a run that has \
+         ended keeps its final result. ",
     );
     if lines.iter().any(|lines| lines.runs.iter().any(|(_, completed)| !completed)) {
         caption.push_str("A cross marks the end of a run that did not complete. ");

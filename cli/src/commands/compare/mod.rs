@@ -10,13 +10,13 @@ mod tuning;
 use windlass_common::exit::Exit;
 
 use crate::args::{CompareFlags, Given};
-use crate::error::Outcome;
+use crate::error::{Failure, Outcome};
 use crate::launcher::signals::Interrupts;
 use crate::reporting::{self, Study};
 use setup::Setup;
 use tuning::Search;
 
-/// Runs `windlass compare`. A run that fails is a row of the report, not an error.
+/// Runs `windlass compare`. A run that fails is a row of the report, and an error only if all do.
 pub(super) async fn run(flags: CompareFlags, given: Given) -> Outcome<()> {
     let interrupts = &mut Interrupts::listen()?;
     let setup = interrupts.run_blocking(move || Setup::new(flags, &given)).await?;
@@ -33,11 +33,17 @@ pub(super) async fn run(flags: CompareFlags, given: Given) -> Outcome<()> {
         warnings: search.warnings,
         ..Study::default()
     };
+    let has_result = study.rows.iter().any(|row| !row.is_baseline && row.has_result());
     match baselines::train(&setup, interrupts).await {
         Ok(baselines) => study.baselines = baselines,
         Err(failure) if failure.exit == Exit::Interrupted => return Err(failure),
         Err(failure) => study.warnings.push(format!("The baselines failed: {}.", failure.message())),
     }
     let comparison = interrupts.run_blocking(move || reporting::assemble(study)).await?;
-    reporting::write(&comparison, &setup.out)
+    reporting::write(&comparison, &setup.out)?;
+    match has_result {
+        true => Ok(()),
+        false => Err(Failure::new(Exit::Run, "every run of the comparison has failed or diverged")
+            .with_hint("the report gives the reason for each")),
+    }
 }

@@ -213,7 +213,7 @@ const COMPARISON_FLAGS: [(&str, &str, &str); 13] = [
     ("sync-every", "5", "--modes diloco -- script"),
 ];
 /// The flags that `compare` never takes, with a part of the error.
-const REJECTED_FLAGS: [(&str, &str, &str); 10] = [
+const REJECTED_FLAGS: [(&str, &str, &str); 11] = [
     ("mode", "sync", "`--modes`"),
     ("staleness", "2", "ssp:4"),
     ("backup", "1", "sync:1"),
@@ -224,6 +224,7 @@ const REJECTED_FLAGS: [(&str, &str, &str); 10] = [
     ("user-column", "a", "requires `--model mf"),
     ("item-column", "a", "requires `--model mf"),
     ("rating-column", "a", "requires `--model mf"),
+    ("row-penalty", "1", "requires `--model mf"),
 ];
 
 /// `context` with a flag, which replaces the context's own value for it.

@@ -72,7 +72,7 @@ fn header(status: &Status, plan: &Plan, pace: &Pace, width: usize) -> Vec<Line> 
         "{}: {}, {}, {}, {}, {}",
         plan.name,
         model,
-        plan.mode,
+        plan.mode_label(),
         counted(cluster.servers, "server"),
         counted(cluster.shards(), "shard"),
         counted(cluster.workers, "worker")

@@ -29,6 +29,10 @@ pub(super) struct Hello {
     clients: u32,
     /// Whether it is a site of a study. One that sends its parameters is being described.
     is_site: bool,
+    /// Whether the worker has a launcher of its own, under `windlass join`.
+    is_node: bool,
+    /// Whether the servers' optimizer has weight decay.
+    has_weight_decay: bool,
     is_elastic: bool,
     is_compressed: bool,
     /// False with `--no-overlap`.
@@ -83,6 +87,8 @@ impl Hello {
             partition: plan.clients.partition.to_string(),
             clients: plan.cluster.workers_max(),
             is_site: false,
+            is_node: options.node.is_some(),
+            has_weight_decay: { plan.optimizer }.weight_decay_mut().is_some_and(|decay| *decay != 0.0),
             is_elastic: plan.cluster.membership != Membership::Fixed,
             is_compressed: [plan.codecs.push, plan.codecs.pull] != [Codec::F32; 2],
             overlaps: plan.training.overlap,

@@ -162,7 +162,11 @@ impl ScriptWorkers {
         let failure = match exited.status.success() {
             true => Script::never_joined(),
             false => {
-                Failure::new(Exit::Run, format!("{} before the script joined the run", exited.message()))
+                let message = format!("{} before the script joined the run", exited.message());
+                with_torchrun_hint(
+                    Failure::new(Exit::Run, message),
+                    &self.script.requests.log_of(exited.role),
+                )
             }
         };
         Err(failure.with_details(exited.last_lines))
@@ -274,6 +278,20 @@ impl Script {
         environment.extend(unset.map(|(name, value)| (name.into(), value.to_string().into())));
         let (file, arguments) = self.command.split_first().expect("a command is not empty");
         Program { file: file.into(), arguments: arguments.to_vec(), environment, echoes_output }
+    }
+}
+
+/// Adds a hint if a script's last lines of output show that it lacked a variable of torchrun.
+fn with_torchrun_hint(failure: Failure, log: &Path) -> Failure {
+    let is_missing = |line: &str| {
+        let mut names = ["RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"].into_iter();
+        line.contains("Error") && names.any(|name| line.contains(name))
+    };
+    let output = fs::read(log).unwrap_or_default();
+    match String::from_utf8_lossy(&output).lines().rev().take(5).any(is_missing) {
+        true => failure
+            .with_hint("start a script that is written for torchrun with `python -m windlass train.py`"),
+        false => failure,
     }
 }
 

@@ -106,11 +106,16 @@ impl Requests {
         history.starts_over
     }
 
+    /// The file with the output of the processes in this role.
+    pub(super) fn log_of(&self, role: Role) -> PathBuf {
+        log_file(&self.run, role)
+    }
+
     /// Logs a warning, and shows it unless it has been shown before.
     pub(super) fn on_warning(&self, role: Role, text: &str) {
         let line = format!("warning: {text}");
         // A full disk may not stop the run.
-        let log = OpenOptions::new().create(true).append(true).open(log_file(&self.run, role));
+        let log = OpenOptions::new().create(true).append(true).open(self.log_of(role));
         let _ = log.and_then(|mut log| log.write_all(format!("{line}\n").as_bytes()));
         if self.is_new(text) {
             remark(&line);

@@ -71,7 +71,13 @@ impl Dialer {
 
 /// The proxy that `HTTPS_PROXY` and its relatives select for `host:port`, without its credentials.
 pub fn proxy_for(place: &str) -> Option<String> {
-    intercept(place).map(|(_, proxy)| proxy.uri().to_string())
+    intercept(place).map(|(_, proxy)| without_credentials(proxy.uri()))
+}
+
+/// If the user name contains `@`, the library leaves the rest of it in the address, with the password.
+fn without_credentials(proxy: &Uri) -> String {
+    let port = proxy.port_u16().map(|port| format!(":{port}")).unwrap_or_default();
+    format!("{}://{}{port}/", proxy.scheme_str().unwrap_or("http"), proxy.host().unwrap_or_default())
 }
 
 /// Opens a tunnel to `host:port`, and closes it again.
@@ -135,7 +141,10 @@ async fn open(
 
 async fn through_proxy(destination: Uri, proxy: &Intercept) -> Result<TcpStream, TunnelError> {
     if proxy.uri().scheme_str() != Some("http") {
-        return Err(TunnelError::Proxy(format!("{} is not an http:// proxy", proxy.uri())));
+        return Err(TunnelError::Proxy(format!(
+            "{} is not an http:// proxy",
+            without_credentials(proxy.uri())
+        )));
     }
     let mut connector = Tunnel::new(proxy.uri().clone(), HttpConnector::new());
     if let Some(credentials) = proxy.basic_auth() {

@@ -21,6 +21,8 @@ pub(crate) struct Progress {
     steps: u64,
     pushes: u64,
     loss: Option<f32>,
+    /// The pushes that `loss` is the mean of, up to [`LOSS_PUSHES`].
+    loss_pushes: f32,
     first_applied_us: Option<u64>,
     clocks: BTreeMap<WorkerId, Step>,
     /// The mean staleness of each worker's pushes, over about [`STALENESS_PUSHES`].
@@ -67,10 +69,10 @@ impl Progress {
                 if record.examples == 0 {
                     continue;
                 }
-                self.loss = Some(match self.loss {
-                    Some(mean) if mean.is_finite() => mean + (record.loss - mean) / LOSS_PUSHES,
-                    _ => record.loss,
-                });
+                let mean = self.loss.filter(|mean| mean.is_finite());
+                self.loss_pushes = mean.map_or(1.0, |_| LOSS_PUSHES.min(self.loss_pushes + 1.0));
+                self.loss =
+                    Some(mean.map_or(record.loss, |mean| mean + (record.loss - mean) / self.loss_pushes));
             }
         }
     }
@@ -126,6 +128,7 @@ impl Progress {
                 wire_up: sum(|m| m.wire_up),
                 wire_down: sum(|m| m.wire_down),
                 shards_us: sum(|m| m.shards_us),
+                published: sum(|m| m.published),
             },
             workers: Vec::new(),
             shards: Vec::new(),
