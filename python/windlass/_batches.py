@@ -144,6 +144,15 @@ def own_batches(
     strategy: Strategy, batches: Iterable[Any], count_examples: Callable[[Any], int]
 ) -> Generator[Batch, None, None]:
     """Yields one epoch of a worker's own batches, followed by fillers while other workers have more."""
-    epoch = deliver(strategy, lambda cursor: StreamEpoch(strategy, cursor, lambda: batches, count_examples))
-    with contextlib.closing(epoch):
+
+    def open_epoch(cursor: Cursor) -> Epoch:
+        if cursor.is_resumed and cursor.offset and strategy.progress.is_resized:
+            warn(
+                "the number of workers has changed, so the rest of the interrupted epoch repeats some "
+                "examples and skips others",
+                hint="this is expected once, because the data is partitioned again",
+            )
+        return StreamEpoch(strategy, cursor, lambda: batches, count_examples)
+
+    with contextlib.closing(epoch := deliver(strategy, open_epoch)):
         yield from epoch

@@ -1,6 +1,7 @@
 """Federated learning with a user-defined function that trains one client."""
 
 import contextlib
+import functools
 import math
 import numbers
 from collections.abc import Callable, Iterator, Sequence
@@ -10,8 +11,11 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from ._errors import refused, warn, with_hint
+from ._runtime import _agreement
 from ._runtime._federation import discard_update
-from ._runtime._launcher import launcher
+from ._runtime._launcher import launcher, launcher_if_training
+from ._session import session
+from ._state import _random
 from ._state._layout import Arrays, Flat, FlatLayout
 from ._windlass import Client, Refused, RunEnded, WindlassError
 
@@ -41,6 +45,39 @@ def aborting_on_error(run: Client) -> Iterator[None]:
             with contextlib.suppress(RunEnded):
                 run.abort(str(error).replace("\nhint: ", "; hint: "), diverged=isinstance(error, Diverged))
         raise
+
+
+class ClientCalls:
+    """Surrounds the calls of a function that trains or evaluates one client."""
+
+    def __init__(self) -> None:
+        # These follow the script's seed if it has set one, and otherwise that of the run.
+        with _random.preserved():
+            self._seeds = _random.draw_seeds()
+        self._count = 0
+
+    @contextlib.contextmanager
+    def client(self, *numbers: int) -> Iterator[None]:
+        """Gives a call the random numbers of its client and round, and passes on the metrics it logs."""
+        link = launcher_if_training()
+        if link is None or (run := link.client) is None:
+            yield
+            return
+        self._count += 1
+        if self._count in _agreement.STEPS:
+            _agreement.compare(link)
+        _random.reseed(*self._seeds, 1, *numbers)
+        session.client_log = functools.partial(_log, run)
+        try:
+            yield
+        finally:
+            session.client_log = None
+
+    def finish(self) -> None:
+        """Makes all workers draw the same numbers again. Call this before leaving the run."""
+        if (link := launcher_if_training()) is not None:
+            _random.reseed(*self._seeds, 0)
+            _agreement.compare(link)
 
 
 def train_clients(
@@ -93,11 +130,13 @@ def train_clients(
     layout.pack(parameters, values)
 
     run: Client | None = None
+    calls = ClientCalls()
 
     def train(client: int, round_: int) -> tuple[Any, int, float]:
         """Returns the client's pseudo-gradient, number of examples and loss."""
         config = {"client": client, "clients": clients, "round": round_}
-        trained, examples, metrics = fit(layout.unpack(values), config)
+        with calls.client(client, round_):
+            trained, examples, metrics = fit(layout.unpack(values), config)
         if run is not None:
             _log_metrics(run, metrics)
         delta = np.empty_like(values)
@@ -148,6 +187,7 @@ def train_clients(
                     discard_update(run, client)
             step = run.pull(values)
         _check_finite(values, "the final model")
+    calls.finish()
     run.leave()
     return layout.unpack(values)
 
@@ -157,14 +197,18 @@ def _log_metrics(run: Client, metrics: dict[str, Any]) -> None:
     logged = {str(name): _as_number(value) for name, value in metrics.items() if name != "loss"}
     try:
         if found := {name: value for name, value in logged.items() if value is not None}:
-            run.log(found)
+            _log(run, found)
     except Refused as error:
         warn(
             f"the metrics that fit() has returned are not logged: {error}",
             hint="return fewer or shorter names",
         )
-    except RunEnded:
-        pass  # The push that follows rejoins, or reports the end.
+
+
+def _log(run: Client, metrics: dict[str, float]) -> None:
+    # The push that follows rejoins, or reports the end.
+    with contextlib.suppress(RunEnded):
+        run.log(metrics)
 
 
 def _as_number(value: Any) -> float | None:

@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 
-from ._errors import refused
+from ._errors import refused, warn
 from ._runtime._launcher import launcher_if_training
 from ._session import session
 
@@ -15,7 +15,8 @@ def mean(value: Any, weight: float = 1) -> Any:
 
     Use it for every decision that depends on a worker's own data, such as early stopping, so that all workers
     decide alike. Every worker must make the same calls. In modes where workers do not wait for each other,
-    the mean uses each worker's latest value from the same line of the script.
+    the mean uses each worker's latest value from the same line of the script. At a site of a study, it warns
+    and returns the site's own value.
 
     Args:
         value: A number, an array or a tensor.
@@ -43,6 +44,13 @@ def mean(value: Any, weight: float = 1) -> Any:
         if strategy is None:
             raise refused(
                 "windlass.mean() was called before the script joined the run", hint="call it after join()"
+            )
+        if strategy.launcher.is_site:
+            warn(
+                "windlass.mean() returns this site's own value, because the sites of a study do not see "
+                "each other",
+                hint="pass validate= to join() to pool metrics, and agree on statistics of the data in "
+                "advance",
             )
         strategy.replica.wait_for_steps()
         caller = sys._getframe(1)

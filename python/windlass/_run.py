@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from . import _session
-from ._errors import refused, with_hint
+from ._errors import refused, warn, with_hint
 from ._runtime import _partition
 from ._runtime._connection import ServerOptimizer
 from ._runtime._launcher import launcher
@@ -184,7 +184,7 @@ class Run:
             self._replica.arrays = dict(zip(self._replica.arrays, map(np.asarray, arrays), strict=True))
         elif isinstance(strategy, Gradients):
             raise refused("share() cannot be used with optimizer=", hint="call push() with the gradients")
-        elif not self.needs_initial_sync and not strategy.is_finished:
+        elif self._accepts_step(strategy):
             strategy.before_step()
             self._replica.arrays = self._replica.by_name(arrays)
             strategy.after_step(examples, loss)
@@ -230,7 +230,7 @@ class Run:
             raise refused(
                 "push() requires optimizer= in join()", hint='pass optimizer="sgd", or call share()'
             )
-        if not self.needs_initial_sync and not strategy.is_finished:
+        if self._accepts_step(strategy):
             strategy.before_step()
             if isinstance(strategy, Gradients):
                 named = self._replica.by_name(gradients)
@@ -238,6 +238,15 @@ class Run:
             else:
                 strategy.after_step(examples, loss)
         return self.arrays()
+
+    def _accepts_step(self, strategy: Strategy) -> bool:
+        if self.needs_initial_sync:
+            warn(
+                "a worker took its first step from other parameters than the run's, so that step is "
+                "discarded",
+                hint="continue with the result of run.arrays() after join()",
+            )
+        return not (self.needs_initial_sync or strategy.is_finished)
 
     def log(self, **metrics: float) -> None:
         """Reports custom metrics, like `windlass.log`.

@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from ._errors import refused, warn
-from ._runtime import _exit, _partition
+from ._runtime import _agreement, _exit, _partition
 from ._runtime._connection import Connection, ServerOptimizer, restarting
 from ._runtime._launcher import Launcher, launcher
 from ._state import _model_file, _random, _tree
 from ._state._layout import Flat
-from ._state._replica import Replica
+from ._state._replica import Kind, Replica
 from ._state._tables import Tables, tables_file
 from ._state._variables import Variables
 from ._strategies import Average, Gradients, Site, Skipped, Strategy, Updates
@@ -42,6 +42,8 @@ class Driver:
         if (strategy := session.current) is not None:
             strategy.replica.wait_for_steps()
             strategy.log(metrics)
+        elif session.client_log is not None:
+            session.client_log(metrics)
 
     def deactivate(self) -> None:
         """Called before another driver takes over."""
@@ -57,6 +59,8 @@ class Session:
         self.driver = Driver()
         self.connection: Connection | None = None
         self.latest: Strategy | None = None
+        # Where metrics go while a function trains a federated client, for which there is no strategy.
+        self.client_log: Callable[[dict[str, float]], None] | None = None
 
     @property
     def current(self) -> Strategy | None:
@@ -148,6 +152,7 @@ def begin(
     strategy = session.latest = (Skipped if is_skipped else kind)(connection, replica, training)
     strategy.epoch_examples, strategy.validate = own_examples, validate
     strategy.start()
+    _agreement.compare(link)
     return strategy
 
 
@@ -193,6 +198,16 @@ def _connect(
     connection = Connection(link, client, variables, share, optimizer)
     connection.initial_tables = initial_tables
     connection.watch_run()
+    _agreement.compare(link)
+    if (
+        link.has_weight_decay
+        and share == "updates"
+        and Kind.FROZEN in map(replica.kinds().get, variables.names)
+    ):
+        warn(
+            "`--weight-decay` also shrinks the frozen parameters",
+            hint="remove the flag, and set the weight decay on the script's optimizer",
+        )
     return connection
 
 
@@ -277,7 +292,7 @@ def _leave(process: int) -> None:
         if (strategy := session.current) is not None and _exit.failure is not None:
             return connection.abort(_exit.failure)
         if strategy is not None:
-            strategy.finish()
+            strategy.finish_after_script()
         _start_over_if_skipping("it exited")
         if connection.launcher.partition not in ("iid", "own") and not _partition.is_applied:
             raise refused(

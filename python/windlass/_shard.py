@@ -1,5 +1,6 @@
 """Selects a worker's examples by position, from whichever container holds them."""
 
+import itertools
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -8,11 +9,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ._errors import refused, warn
-from ._runtime import _partition
+from ._runtime import _agreement, _partition
 from ._runtime._launcher import rank, seed, worker_info, world_size
 from ._state._objects import is_instance
 
 Rows = NDArray[np.int64]
+
+_arguments = itertools.count()
 
 
 def shard(*arrays: Any, labels: Any = None) -> Any:
@@ -47,6 +50,13 @@ def shard(*arrays: Any, labels: Any = None) -> Any:
     if not any(map(_holds_batches, arrays)):
         _partition.record_shard(length, len(rows))
     if len(rows) < length:
+        for column in _columns(arrays):
+            if not (
+                _is_tf_dataset(column)
+                or _is_py_dataset(column)
+                or is_instance(column, "scipy.sparse", "spmatrix", "sparray")
+            ):
+                _agreement.record_dataset(f"argument {next(_arguments)} of shard", column)
         arrays = tuple(_select(array, rows, length) for array in arrays)
     return arrays if len(arrays) > 1 else arrays[0]
 

@@ -187,6 +187,16 @@ def test_updates_that_miss_the_rows_get_a_warning(capsys, monkeypatch):
     assert "has no effect on embedding tables" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("penalty", [torch.square, torch.abs, torch.norm])
+def test_a_penalty_on_the_parameters_gets_a_warning(capsys, monkeypatch, penalty):
+    monkeypatch.setattr(windlass._errors, "_shown", set())
+    table, ids = Embedding(dim=2), torch.tensor([1])
+    (table(ids) * table(ids)).sum().backward()
+    assert capsys.readouterr().err == ""
+    (table(ids).sum() + sum(penalty(parameter).sum() for parameter in table.parameters())).backward()
+    assert "no effect on the table's rows" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("how", ["resumes", "resets", "inherits"])
 def test_a_new_optimizer_that_inherits_the_state_of_rows_gets_a_warning(capsys, monkeypatch, how):
     monkeypatch.setattr(windlass._errors, "_shown", set())

@@ -16,6 +16,7 @@ EXAMPLES = {
     "jax": ("train.py", ["jax", "optax"]),
     "federated": ("train.py", []),
     "diloco": ("train.py", ["torch"]),
+    "opacus": ("train.py", ["opacus"]),
     "flower": ("app.py", ["flwr"]),
 }
 # Guessing gives at most 1/3 on these tasks.
@@ -59,6 +60,11 @@ def test_the_readme_lists_a_command_from_the_docstring(name):
 @pytest.mark.parametrize("command", list(documented_commands()))
 def test_documented_command(workspace, command):
     done = run(workspace, command)
+    assert not [
+        line
+        for line in done.stderr.splitlines()
+        if line.startswith("warning:") and "synchronized only" not in line
+    ]
     if command.startswith("windlass compare"):
         modes = workspace.json("runs/compare-train/report.json")["modes"]
         assert min(mode["runs"][0]["at_end"]["accuracy"] for mode in modes) > MIN_ACCURACY

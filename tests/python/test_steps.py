@@ -169,3 +169,14 @@ def test_the_launcher_warns_once_about_an_untested_pytorch(workspace, way):
     source = f"import windlass.torch\nwindlass.torch._compat.NEWEST_TESTED = 2, 0\n{ACCUMULATING}"
     done = ranks.start(workspace, "--workers 2", workspace.write(source)[1], way).finish()
     assert done.stderr.count("has not been tested with PyTorch") == 1
+
+
+def test_the_summary_of_a_short_run_has_the_mean_loss_of_its_pushes(workspace):
+    source = """
+    import numpy as np, windlass
+    run = windlass.join({"w": np.zeros(200, np.float32)})
+    for loss in 8, 3, 1:
+        run.share(run.arrays(), examples=1, loss=loss)
+    """
+    workspace.train(source, "--workers 1 --servers 1")
+    assert workspace.summary()["train_loss"] == 4

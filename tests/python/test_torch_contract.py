@@ -156,6 +156,7 @@ def test_loaders_go_through_their_patches_and_reveal_their_position(spy):
     assert calls == [[(loader,)], [(loader,)], [(iterator,)]]
 
 
+@pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
 def test_a_loader_draws_each_batch_s_indices_from_a_source_that_belongs_to_the_epoch(spy):
     calls = spy(_patches.LOADER_NEXT_INDICES)
     loader = DataLoader(range(5), batch_size=2, num_workers=1, persistent_workers=True)
@@ -163,6 +164,19 @@ def test_a_loader_draws_each_batch_s_indices_from_a_source_that_belongs_to_the_e
     assert len(list(iterator)) == 3 <= len(calls)
     assert source is not None and _compat.index_source_of(iter(loader)) not in (None, source)
     assert _compat.index_source_of(iter(DataLoader(range(5), batch_size=None))) is None
+
+
+def test_an_iterator_reveals_its_sampler():
+    batched, unbatched = (DataLoader(range(5), batch_size=size) for size in (2, None))
+    assert _compat.sampler_of(iter(batched)) is batched.batch_sampler
+    assert _compat.sampler_of(iter(unbatched)) is unbatched.sampler
+
+
+def test_a_cross_entropy_reveals_class_weights_and_ignored_targets():
+    logits, targets = torch.zeros(3, 2, requires_grad=True), torch.tensor([0, 1, 1])
+    options = [{}, {"weight": torch.ones(2)}, {"ignore_index": 0}]
+    losses = [*(nn.functional.cross_entropy(logits, targets, **o) for o in options), logits.sum(), None]
+    assert list(map(_compat.has_unequal_weights, losses)) == [False, True, True, False, False]
 
 
 def test_a_training_step_goes_through_the_patches(spy, optimizer):

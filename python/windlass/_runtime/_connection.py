@@ -11,6 +11,7 @@ from .._errors import warn
 from .._state import _tree
 from .._state._variables import Variables
 from .._windlass import Client, RolledBack, RunEnded, ServerTables, WindlassError
+from . import _agreement
 from ._launcher import Launcher
 
 Native = TypeVar("Native", Client, ServerTables)
@@ -150,6 +151,7 @@ class Connection:
         """Waits until all workers are done, and leaves the run."""
         self.has_left = True
         self.client.wait_for_all()
+        _agreement.compare(self.launcher)
         self.client.leave()
 
 

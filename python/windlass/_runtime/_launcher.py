@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from .. import _errors
 from .._errors import refused, with_hint
+from .._state import _random
 from .._windlass import Client, Refused, StudyComplete, WindlassError
 from . import _exit, _watchdog
 from ._federation import exit_after_study
@@ -54,6 +55,9 @@ class Launcher(Hello):
         # Whether this process only runs for `windlass describe`.
         self.is_described = self.is_site and self.sends_parameters
         self.has_joined = False
+        self.client: Client | None = None
+        # Whether this worker trains on data that the other members of its run must not learn about.
+        self.is_private = self.is_site
 
     @property
     def is_gone(self) -> bool:
@@ -147,6 +151,9 @@ class Launcher(Hello):
             if not self.is_site:
                 raise
             exit_after_study()
+        self.client, self.is_private = client, self.is_site or self.is_node and client.is_federation()
+        if self.is_private:
+            _random.make_unseeded_secret()
         _exit.install_hooks()
         return client
 

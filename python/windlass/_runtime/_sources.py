@@ -1,4 +1,4 @@
-"""Finds the user's own source files, so that `windlass compare` can tell when one has been edited."""
+"""Finds the user's own source files, to tell when one has been edited or differs between nodes."""
 
 import atexit
 import inspect
@@ -23,24 +23,24 @@ def record_user_modules() -> None:
     _modules_seen = len(sys.modules)
     # A single unbuffered write keeps the lines of different processes apart.
     with open(path, "ab", buffering=0) as file:
-        file.write("".join(f"{source}\n" for source in _user_sources()).encode())
+        file.write("".join(f"{source}\n" for source in user_modules()).encode())
 
 
-def _user_sources() -> list[str]:
-    """Returns the paths of the loaded modules, except the standard library and installed packages."""
+def user_modules() -> dict[str, str]:
+    """Returns the name of each loaded module by path, except the standard library and installed packages."""
     libraries = (sysconfig.get_path("stdlib") + os.sep, os.path.dirname(os.path.dirname(__file__)) + os.sep)
-    paths = set()
-    for module in list(sys.modules.values()):
+    names: dict[str, str] = {}
+    for name, module in list(sys.modules.items()):
         # This bypasses __getattr__ and __getattribute__, which lazy modules use to import their contents.
         file = inspect.getattr_static(module, "__file__", None)
         if isinstance(file, str):
-            paths.add(os.path.abspath(file))
-    return sorted(
-        path
-        for path in paths
+            names.setdefault(os.path.abspath(file), name)
+    return {
+        path: name
+        for path, name in sorted(names.items())
         if not path.startswith(libraries)
         and {"site-packages", "dist-packages"}.isdisjoint(path.split(os.sep))
         # A path must fit on one line of UTF-8, and some modules have a made-up __file__.
         and path.isprintable()
         and os.path.isfile(path)
-    )
+    }

@@ -93,6 +93,8 @@ class Progress:
         self.batches_to_skip = 0
         # Whether the script has resumed after the last batch of an epoch, and has not trained since.
         self.follows_empty_epoch = False
+        # Whether the script resumes at a position that it saved with another number of workers.
+        self.is_resized = False
         self._epochs = 0
         self._loops: list[Loop] = []
         self._cursors: dict[int, Cursor] = {}

@@ -1,14 +1,15 @@
 """Manages the global random number generators of Python, NumPy and PyTorch.
 
 Outside a training, all workers draw the same numbers, so that they split their data in the same way. During
-one, each worker draws its own, so that dropout and sampling differ.
+one, each worker draws its own, so that dropout and sampling differ. A *secret* generator draws numbers that
+privacy depends on. They do not follow from the run's seed, and its state is never saved, sent or restored.
 """
 
 import contextlib
 import os
 import random
 import sys
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any, cast
 
 import numpy as np
@@ -19,64 +20,52 @@ _SEED_VARIABLE = "WINDLASS_SEED"
 _NUMPY_UNSEEDED = 1 << 31
 # A generator that has drawn this many times 624 numbers is taken to have a seed of its own.
 _KEYS_MAX = 2000
+_GENERATORS = frozenset(["python", "numpy", "torch"])
+
+_secret: set[str] = set()
+# The seeds that PyTorch has been given in place of one from the operating system.
+_default_torch_seeds: set[int] = set()
 
 
 def seed_unseeded_builtins() -> None:
     """Gives NumPy and `random` the run's seed, unless the script has chosen one before importing Windlass."""
     numpy_state: Any = np.random.get_state()
     if _SEED_VARIABLE in os.environ and numpy_state[1][0] == _NUMPY_UNSEEDED:
-        seed = _derive(int(os.environ[_SEED_VARIABLE]))
-        np.random.seed(seed)
+        # This generator has a `seed_seq` until the script calls `np.random.seed`.
+        np.random.set_bit_generator(np.random.MT19937())
         # The state of `random` does not reveal whether it was seeded, so it follows the other two.
-        if not _is_torch_seeded():
-            random.seed(seed)
+        _seed(_common_seed(), ["numpy"] if is_torch_seeded() else ["numpy", "python"])
 
 
 def seed_unseeded_torch() -> None:
     """Gives PyTorch the run's seed, unless the script has already chosen one."""
-    if _SEED_VARIABLE in os.environ and "torch" in sys.modules and not _is_torch_seeded():
-        sys.modules["torch"].manual_seed(_derive(int(os.environ[_SEED_VARIABLE])))
+    if _SEED_VARIABLE in os.environ and "torch" in sys.modules and _torch_seed() >= 1 << 32:
+        _seed(_common_seed(), {"torch"} - _secret)
 
 
-def _is_torch_seeded() -> bool:
-    # By default, PyTorch draws a seed of 64 bits.
-    return "torch" in sys.modules and sys.modules["torch"].initial_seed() < 1 << 32
+def _common_seed() -> int:
+    return _derive(int(os.environ[_SEED_VARIABLE]))
 
 
-def _derive(*numbers: int) -> int:
-    return int(np.random.SeedSequence(numbers).generate_state(1)[0])
+def _torch_seed() -> int:
+    """Returns PyTorch's seed. One from the operating system has 64 bits."""
+    return int(sys.modules["torch"].initial_seed())
 
 
-def reseed(*numbers: int) -> None:
-    """Seeds all generators from these numbers."""
-    seed = _derive(*numbers)
-    random.seed(seed)
-    np.random.seed(seed)
-    if "torch" in sys.modules:
-        sys.modules["torch"].manual_seed(seed)
+def is_torch_seeded() -> bool:
+    """Whether the script has chosen PyTorch's seed."""
+    return "torch" in sys.modules and _torch_seed() < 1 << 32 and _torch_seed() not in _default_torch_seeds
 
 
-def diverge(rank: int) -> None:
-    """Gives this worker its own random numbers. Rank 0 keeps those that a single process would draw."""
-    if rank:
-        from_torch = (
-            int(sys.modules["torch"].randint(1 << 31, (), device="cpu")) if "torch" in sys.modules else 0
-        )
-        reseed(rank, random.getrandbits(32), int(np.random.randint(1 << 31)), from_torch)
-
-
-def diverge_unseeded(rank: int) -> None:
-    """Gives this rank its own seed for each generator that the script has not seeded, as torchrun would."""
-    if not rank or _SEED_VARIABLE not in os.environ:
-        return
-    shared = _derive(int(os.environ[_SEED_VARIABLE]))
-    own, numpy_state = _derive(shared, rank), cast(Any, np.random.get_state())
-    if sys.modules["torch"].initial_seed() == shared:
-        sys.modules["torch"].manual_seed(own)
-    if _leads_to(cast(Any, np.random.RandomState(shared).get_state())[1], numpy_state[1]):
-        np.random.seed(own)
-    if _leads_to(random.Random(shared).getstate()[1][:-1], random.getstate()[1][:-1]):
-        random.seed(own)
+def unseeded() -> set[str]:
+    """Returns the generators that the script has not seeded. Call this before its first training."""
+    names = set() if is_torch_seeded() else {"torch"}
+    if np.random.get_bit_generator().seed_seq is not None:
+        names.add("numpy")
+    first_key = random.Random(_common_seed()).getstate()[1][:-1]
+    if _leads_to(first_key, random.getstate()[1][:-1]):
+        names.add("python")
+    return names
 
 
 def _leads_to(first: Any, current: Any) -> bool:
@@ -90,8 +79,88 @@ def _leads_to(first: Any, current: Any) -> bool:
     return False
 
 
+def _derive(*numbers: int) -> int:
+    return int(np.random.SeedSequence(numbers).generate_state(1)[0])
+
+
+def _seed(seed: int | None, names: Collection[str]) -> None:
+    """Seeds these generators, with entropy from the operating system if `seed` is None."""
+    if "python" in names:
+        random.seed(seed)
+    if "numpy" in names:
+        np.random.set_state(np.random.RandomState(seed).get_state())
+    if "torch" in names and (torch := sys.modules.get("torch")) is not None:
+        if seed is None:
+            torch.seed()
+            return
+        if not is_torch_seeded():
+            _default_torch_seeds.add(seed)
+        torch.manual_seed(seed)
+
+
+def reseed(*numbers: int) -> None:
+    """Seeds all generators from these numbers, except the secret ones."""
+    _seed(_derive(*numbers), _GENERATORS - _secret)
+
+
+def draw_seeds() -> tuple[int, int, int]:
+    """Returns a number from each generator, so that whatever is seeded with them follows all three."""
+    torch = sys.modules.get("torch")
+    from_torch = 0 if torch is None else int(torch.randint(1 << 31, (), device="cpu"))
+    return random.getrandbits(32), int(np.random.randint(1 << 31)), from_torch
+
+
+def diverge(rank: int) -> None:
+    """Gives this worker its own random numbers. Rank 0 keeps those that a single process would draw."""
+    if rank:
+        reseed(rank, *draw_seeds())
+
+
+def diverge_unseeded(rank: int) -> None:
+    """Gives this rank its own seed for each generator that the script has not seeded, as torchrun would."""
+    if rank and _SEED_VARIABLE in os.environ:
+        _seed(_derive(_common_seed(), rank), unseeded() - _secret)
+
+
+def make_unseeded_secret() -> None:
+    """Makes every generator secret that the script has not seeded."""
+    names = unseeded()
+    # `random` looks seeded after many draws, but a script that seeds it usually seeds another one too.
+    make_secret(_GENERATORS if names >= {"numpy", "torch"} else names)
+
+
+def make_secret(names: Collection[str], keeps_seed: bool = False) -> None:
+    """Makes these generators secret, and seeds them from the operating system unless `keeps_seed`."""
+    _secret.update(names)
+    _seed(None, () if keeps_seed else names)
+
+
+def is_secret(name: str) -> bool:
+    """Whether the generator "python", "numpy" or "torch" is secret."""
+    return name in _secret
+
+
+def end_secrecy() -> None:
+    """Lets all generators be seeded and saved again."""
+    _secret.clear()
+
+
 def capture() -> dict[str, Any]:
-    """Returns the state of all generators."""
+    """Returns the state of the generators that are not secret."""
+    return _without_secrets(capture_all())
+
+
+def restore(state: dict[str, Any]) -> None:
+    """Puts the generators that are not secret back into a captured state."""
+    restore_all(_without_secrets(state))
+
+
+def _without_secrets(state: dict[str, Any]) -> dict[str, Any]:
+    return {name: own for name, own in state.items() if name.replace("cuda", "torch") not in _secret}
+
+
+def capture_all() -> dict[str, Any]:
+    """Returns the state of all generators, which must not leave this process."""
     version, words, gaussian = random.getstate()
     state = {"python": (version, np.array(words, np.uint32), gaussian), "numpy": np.random.get_state()}
     if (torch := sys.modules.get("torch")) is not None:
@@ -101,11 +170,13 @@ def capture() -> dict[str, Any]:
     return state
 
 
-def restore(state: dict[str, Any]) -> None:
-    """Puts all generators back into a captured state."""
-    version, words, gaussian = state["python"]
-    random.setstate((version, tuple(words.tolist()), gaussian))
-    np.random.set_state(state["numpy"])
+def restore_all(state: dict[str, Any]) -> None:
+    """Like `restore`, but includes the secret generators."""
+    if "python" in state:
+        version, words, gaussian = state["python"]
+        random.setstate((version, tuple(words.tolist()), gaussian))
+    if "numpy" in state:
+        np.random.set_state(cast(Any, state["numpy"]))
     if "torch" in state:
         sys.modules["torch"].set_rng_state(state["torch"])
     if "cuda" in state:
@@ -115,8 +186,16 @@ def restore(state: dict[str, Any]) -> None:
 @contextlib.contextmanager
 def preserved() -> Iterator[None]:
     """Undoes all random draws and seeds within the block."""
-    state = capture()
+    state = capture_all()
     try:
         yield
     finally:
-        restore(state)
+        restore_all(state)
+
+
+@contextlib.contextmanager
+def seeded(*numbers: int) -> Iterator[None]:
+    """Within the block, all generators draw numbers that depend only on these."""
+    with preserved():
+        _seed(_derive(*numbers), _GENERATORS)
+        yield

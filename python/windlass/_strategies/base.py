@@ -7,7 +7,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from .._errors import refused
+from .._errors import note, refused
+from .._runtime import _agreement
 from .._runtime._connection import Connection
 from .._state import _model_file, _random, _tree
 from .._state._layout import Flat, FlatLayout
@@ -108,6 +109,8 @@ class Strategy(abc.ABC):
             return
         self.progress.steps += 1
         self._after_step(examples, loss)
+        if self.progress.steps in _agreement.STEPS and not self.connection.has_left:
+            _agreement.compare(self.launcher)
 
     @abc.abstractmethod
     def _after_step(self, examples: int, loss: float | None) -> None: ...
@@ -151,9 +154,25 @@ class Strategy(abc.ABC):
             self.progress.reach_finish()
             if self._stopped_at is not None and not self.has_loaded_weights:
                 self.replica.write(self._stopped_at)
+            if not self.launcher.is_private:
+                _random.end_secrecy()
             self._finish()
             self.connection.detach_history()
             self.is_finished = True
+
+    def finish_after_script(self) -> None:
+        """Like `finish`, for a script that has ended without calling that."""
+        may_differ = self.launcher.rank == 0 and self.launcher.size > 1 and not self.averages
+        before = self._model_digest() if may_differ else None
+        self.finish()
+        if before is not None and before != self._model_digest():
+            note(
+                "the final model is model.safetensors in the run directory; the parameters that the script "
+                "ended with, and may have saved, lack the last updates"
+            )
+
+    def _model_digest(self) -> str:
+        return _tree.digest(self.replica.read(self.variables.names).values())
 
     @abc.abstractmethod
     def _finish(self) -> None: ...

@@ -66,9 +66,14 @@ class Board:
 
     def wait_for_all(self, key: str, seconds: float = math.inf) -> None:
         """Waits until every worker has announced a value or is gone, for at most this long."""
+        self.exchange(key, b"waiting", seconds)
+
+    def exchange(self, key: str, value: bytes, seconds: float) -> list[bytes]:
+        """Posts a value, and returns those of all workers, after waiting for them for at most this long."""
         deadline = time.monotonic() + seconds
-        while b"" in self._client.post(key, b"waiting") and time.monotonic() < deadline:
+        while b"" in (posted := self._client.post(key, value)) and time.monotonic() < deadline:
             time.sleep(_POLL_SECONDS)
+        return [found for found in posted if found]
 
     def wait_while(self, key: str, value: bytes) -> None:
         """Waits until rank 0 has replaced this value, or is gone."""

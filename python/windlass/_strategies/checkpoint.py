@@ -105,6 +105,7 @@ class Checkpoints:
     def _head_for(self, saved: dict[str, Any]) -> None:
         launcher, tensors = self._connection.launcher, saved["tensors"]
         is_same_size = len(saved["workers"]) == launcher.size
+        self._progress.is_resized = not is_same_size
         own = saved["workers"][launcher.rank if is_same_size else 0]
         progress = _tree.loads(saved["progress"]) | own["progress"]
         shapes = {name: array.shape for name, array in self._replica.read_all().items()}

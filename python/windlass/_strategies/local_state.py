@@ -58,6 +58,11 @@ class LocalState:
         records = [record for file in files if (record := _last_record(file, _POSITION, step))]
         return Position(*max(records, key=lambda record: record[0])[1]) if records else None
 
+    def load_own_position(self, step: int) -> Position | None:
+        """Returns the position of this worker's last push among this many steps."""
+        record = _last_record(self._positions, _POSITION, step)
+        return None if record is None else Position(*record[1])
+
     def load_bookmark(self, step: int) -> tuple[int, int] | None:
         """Returns the batches and optimizer steps that a run of plan format 3 had after this many steps."""
         record = _last_record(self._directory / f"{self._name}.bookmark", _BOOKMARK, step)

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .._errors import note, refused, warn
-from .._runtime import _exit
+from .._runtime import _agreement, _exit
 from .._runtime._connection import Connection
 from .._runtime._federation import discard_update
 from .._state import _model_file, _random, _tree
@@ -101,9 +101,6 @@ class Pushing(Strategy):
         _random.diverge(self.launcher.rank)
         self._joined_digest = self._model_digest()
 
-    def _model_digest(self) -> str:
-        return _tree.digest(self.replica.read(self.variables.names).values())
-
     def _load_exact(self, with_values: bool, with_state: bool) -> None:
         """Loads what the servers store. No push may follow before the next pull."""
         self.client.forget_pull()
@@ -119,6 +116,14 @@ class Pushing(Strategy):
     def _resume(self) -> None:
         snapshot, launcher = self._point.pop("snapshot"), self.launcher
         position = self._local.load_position(self.step, launcher.is_lockstep)
+        own = self._local.load_own_position(self.step)
+        self.progress.is_resized = position is not None and own is None
+        if position and own and own.training == position.training and own.steps < position.steps:
+            warn(
+                f"the other workers took {position.steps - own.steps} steps while worker {launcher.rank} was "
+                "gone, so it skips its data for those",
+                hint="with `--membership fixed`, they wait for it",
+            )
         if self._local.settle_pending_snapshot(position):
             snapshot = self._local.load_snapshot(may_borrow=False)
         # In fedavg, a new worker's first step is the first round that it is selected for.
@@ -146,6 +151,13 @@ class Pushing(Strategy):
             elif snapshot.get("shared") is not None:
                 missed = max(position.steps - Position(*snapshot["position"]).steps, 0)
                 self.replica.load_shared_state(snapshot["shared"], missed)
+                if missed and self.connection.share == "updates":
+                    warn(
+                        f"worker {self.launcher.rank} continues with optimizer state and state= objects that "
+                        f"miss its last {missed} steps",
+                        hint="this is expected after a restart, because they are saved less often than "
+                        "pushes",
+                    )
             if snapshot.get("rank") == self.launcher.rank:
                 self.replica.load_own_state(snapshot["own"])
                 self._load_exact_tensors(snapshot.get("exact", {}))
@@ -190,6 +202,13 @@ class Pushing(Strategy):
             self.has_loaded_weights = False
             self.replica.tables.discard_loaded()
             self.load_pulled()
+        # A pull carries these only if the servers store them, and does so exactly.
+        unshared = (
+            self._frozen if self.launcher.is_compressed else self._frozen - self.variables.places.keys()
+        )
+        if unshared and self.launcher.size > 1:
+            digest = _tree.digest(self.replica.read(sorted(unshared)).values())
+            _agreement.record_frozen(f"training {self.progress.training}", digest)
 
     def before_step(self) -> None:
         super().before_step()
@@ -208,6 +227,13 @@ class Pushing(Strategy):
     def _assign_loaded_weights(self) -> None:
         if self.has_loaded_weights and not self.is_over and self.progress.target is None:
             self.has_loaded_weights = False
+            link = self.launcher
+            if self.progress.steps and link.rank == 0 and link.size > 1 and not link.is_lockstep:
+                warn(
+                    "the weights that worker 0 has loaded overwrite whatever faster workers have pushed "
+                    "since they loaded theirs",
+                    hint="to avoid that, finish the training before you load them, and then join again",
+                )
             self._adopt_loaded_weights()
             self.replica.tables.discard_loaded()
 
@@ -289,6 +315,12 @@ class Pushing(Strategy):
 
     def _record_step(self, step: int | None) -> None:
         _exit.failure = None
+        if step is not None and step < self.step and not self.launcher.is_site:
+            warn(
+                "the run has rolled back to a checkpoint, and the script does not repeat the steps that it "
+                "has taken or the weights that it has loaded since",
+                hint="a shorter `--checkpoint-every` loses less",
+            )
         self.step = self.step if step is None else step
         self._has_no_more_steps = step is None
 

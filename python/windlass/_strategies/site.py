@@ -13,6 +13,7 @@ from .._runtime._federation import exit_after_study
 from .._state import _model_file
 from .._state._progress import Loop, Place, Position
 from .._windlass import StudyComplete, WindlassError
+from .scaling import SiteScaling
 from .updates import Updates
 
 # The launcher saves the final model under this name as soon as the study is complete.
@@ -24,6 +25,7 @@ class Site(Updates):
     """A site never replaces the server's model, and waits for the others only at the end of a round."""
 
     def start(self) -> None:
+        self._scaling = SiteScaling(self.replica, self.variables.statistics, self.launcher.is_compressed)
         try:
             super().start()
         except StudyComplete:
@@ -35,6 +37,11 @@ class Site(Updates):
                 "`--validate-only` requires a script that validates",
                 hint="pass validate= to join(), or validation_data to a Keras fit()",
             )
+
+    def load_pulled(self) -> None:
+        super().load_pulled()
+        if not self._has_no_more_steps:
+            self._scaling.after_pull(self.step)
 
     def _resume(self) -> None:
         # After the last round, the server names no step. Resuming at step 0 would erase the saved positions.

@@ -16,6 +16,7 @@ from flwr.common.config import flatten_dict, parse_config_args
 from flwr.common.constant import ErrorCode
 from flwr.serverapp.strategy import Result, Strategy
 
+from .._clients import ClientCalls
 from .._errors import refused, warn
 
 
@@ -42,6 +43,13 @@ class StartCall:
     evaluate_config: ConfigRecord | None = None
     evaluate_fn: Callable[[int, ArrayRecord], MetricRecord | None] | None = None
 
+    def __post_init__(self) -> None:
+        if self.timeout != StartCall.timeout:
+            warn(
+                "the strategy's `timeout` is ignored, so a round waits for all of its clients",
+                hint="pass `--round-deadline` instead",
+            )
+
 
 class App:
     """A Flower app's components and run config."""
@@ -60,6 +68,7 @@ class App:
         sys.path.insert(0, str(directory))
         _set_task_identity()
         self._client_app = self._load("clientapp")
+        self.calls = ClientCalls()
 
     def run_server(self, grid: Any, start: Callable[..., Result]) -> None:
         """Runs the ServerApp, with `start` in place of `Strategy.start`."""
@@ -72,8 +81,10 @@ class App:
         Strategy.start = start  # type: ignore[method-assign]
         server_app(grid, Context(1, 0, {}, RecordDict(), dict(self._run_config)))
 
-    def call_client(self, message: Message, state: RecordDict) -> tuple[Message, RecordDict | None]:
-        """Passes a message to the ClientApp.
+    def call_client(
+        self, message: Message, state: RecordDict, number: int
+    ) -> tuple[Message, RecordDict | None]:
+        """Passes a message to the ClientApp. `number` differs for each message to the same client.
 
         Returns:
             The reply and the client's new state. If the ClientApp raises, an error reply and None.
@@ -82,7 +93,8 @@ class App:
         node_config: dict[str, Any] = {"partition-id": client_of(node), "num-partitions": self.clients}
         context = Context(1, node, node_config, state, dict(self._run_config))
         try:
-            reply = self._client_app(message, context)
+            with self.calls.client(node, number):
+                reply = self._client_app(message, context)
             if not isinstance(reply, Message):
                 raise TypeError(f"the ClientApp returned {type(reply).__name__} instead of a Message")
         except Exception as error:

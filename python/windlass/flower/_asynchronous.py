@@ -65,6 +65,7 @@ class _Training:
         _strategy.limit_minimum_nodes(strategy, app.clients)
         self._connection, self._clients, self.model = connection, app.clients, model
         self._grid: Any = LocalGrid(app)
+        self._calls = app.calls
 
     def evaluate(self, number: int, arrays: ArrayRecord, config: ConfigRecord) -> MetricRecord | None:
         """Runs a federated evaluation in this process."""
@@ -92,6 +93,7 @@ class _Training:
             while run.result(values) is not None:
                 pass
             self.model.check_finite(values, "the final model")
+        self._calls.finish()
         run.leave()
 
     def _train_round(self, run: Client, values: Flat, round_: int, rounds: int, config: ConfigRecord) -> bool:

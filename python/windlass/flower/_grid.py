@@ -1,5 +1,6 @@
 """The grids through which a ServerApp sees its clients."""
 
+from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
@@ -47,6 +48,7 @@ class LocalGrid(NodeList):
         super().__init__(app.clients)
         self._app = app
         self._states: dict[int, _records.Encoded] = {}
+        self._calls = Counter[int]()
         self.outcomes = TrainingOutcomes()
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
@@ -59,7 +61,9 @@ class LocalGrid(NodeList):
         # A strategy's messages share their content, and a client may modify it.
         content = _records.decode(_records.encode(message.content))
         copy = Message(content, metadata.dst_node_id, metadata.message_type, group_id=metadata.group_id)
-        reply, state = self._app.call_client(copy, _records.decode(self._states.get(client, {})))
+        self._calls[client] += 1
+        before = _records.decode(self._states.get(client, {}))
+        reply, state = self._app.call_client(copy, before, self._calls[client])
         if state is not None:
             self._states[client] = _records.encode(state)
         if metadata.message_type.startswith("train"):

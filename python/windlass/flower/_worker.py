@@ -73,6 +73,7 @@ class Worker:
             while step is not None or (step := self._finish()) is not None:
                 self._run_round(step + 1)
                 step = self._run.pull(self._values)
+        self._app.calls.finish()
         self._run.leave()
 
     def _run_round(self, round_: int) -> None:
@@ -195,7 +196,9 @@ class Worker:
         """Passes a message to a client whose lock this worker holds, and saves the client's state."""
         before = self._journal.rewind_state(client, round_, phase)
         message = _records.decode_instruction(instruction, client, arrays)
-        reply, state = self._app.call_client(message, _records.decode(before))
+        reply, state = self._app.call_client(
+            message, _records.decode(before), 2 * round_ + (phase != "train")
+        )
         if state is not None and _tree.dumps(after := _records.encode(state)) != _tree.dumps(before):
             self._journal.write_state(client, round_, phase, after)
         return reply

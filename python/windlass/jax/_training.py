@@ -9,7 +9,7 @@ import numpy as np
 
 from .. import _session
 from .._batches import own_batches
-from .._errors import note, refused
+from .._errors import note, refused, warn
 from .._runtime import _partition
 from .._runtime._launcher import Launcher
 from .._session import session
@@ -92,6 +92,18 @@ class Training:
         if not self._is_behind:
             replica.adopt(params)
             self._check_restored()
+        elif self._is_restarted:
+            warn(
+                "the run's parameters have changed since a restarted worker saved its own, so its first "
+                "step is discarded",
+                hint="this is expected once after each restart",
+            )
+        elif self.exchange is None or not self.exchange.calls:
+            warn(
+                "a worker took its first step from other parameters than the run's, so that step is "
+                "discarded",
+                hint="add `params = share.params` after join()",
+            )
         if isinstance(strategy, Average):
             self._average(strategy, examples, loss)
         # A discarded step still counts toward the length of a federated round.

@@ -55,6 +55,14 @@ def warn_about_unshared_fits() -> None:
     keras.callbacks.CallbackList.on_train_begin = check_and_begin
 
 
+def _is_normalized_per_batch(model: Any) -> bool:
+    """Whether the loss is a sum, or is divided by the sum of the sample weights or of a mask."""
+    reductions = {getattr(loss, "reduction", None) for loss in keras.tree.flatten(model.loss)}
+    outputs = getattr(model, "outputs", None) or ()
+    is_masked = any(getattr(output, "_keras_mask", None) is not None for output in outputs)
+    return is_masked or not reductions.isdisjoint(["sum", "mean_with_sample_weight"])
+
+
 class _Last(keras.callbacks.Callback):  # type: ignore[misc]
     """Runs after the script's callbacks, and sees what they have done."""
 
@@ -122,7 +130,10 @@ class _Fit:
         link, model, earlier = launcher(), self._model, session.latest
         assert link is not None
         _backends.build(model, self._source.iterator._get_iterator)
-        self._replica = replica = KerasReplica(model, None if earlier is None else earlier.replica)
+        self._replica = replica = KerasReplica(
+            model, None if earlier is None else earlier.replica, link.is_site
+        )
+        adapted = replica.normalization()
         validates = link.is_site and _validation.has_data(fit)
         self._strategy = strategy = _session.begin(
             replica,
@@ -136,6 +147,18 @@ class _Fit:
         _preprocessing.reload_normalization(model)
         self._has_buffers = not {Kind.STATISTIC, Kind.EXACT}.isdisjoint(replica.kinds().values())
         is_first_start = earlier is None and not strategy.connection.is_skipping
+        if is_first_start and link.rank and link.init_from is None and adapted != replica.normalization():
+            warn(
+                "the workers have adapted a Normalization layer to different data, so all use the "
+                "statistics of worker 0",
+                hint="call adapt() on the whole dataset, before windlass.shard()",
+            )
+        if strategy.averages and link.size > 1 and _is_normalized_per_batch(model):
+            warn(
+                "the loss is not a mean over the examples, so each worker normalizes it by its own batch, "
+                "and the gradient differs from that of the joined batch",
+                hint='use reduction="sum_over_batch_size", and pass any mask as sample weights',
+            )
         if is_first_start and (own := _preprocessing.vocabulary_hash()) is not None:
             if abs(_metrics.mean(strategy, own, 1, "vocabularies") - own) > 1e-3:
                 warn(
@@ -188,6 +211,10 @@ class _Fit:
         if cursor.is_resumed and self._saved.workers != world_size():
             # The workers have other partitions now, so the completed batches cannot be told apart.
             cursor.offset, cursor.details = 0, None
+            warn(
+                "the number of workers has changed, so the interrupted epoch starts again",
+                hint="this is expected once, because the data is partitioned again",
+            )
         return _data.FitEpoch(self._strategy, cursor, self._source, self._state)
 
     def _steps(self) -> Iterator[tuple[int, int, Iterator[Any]]]:

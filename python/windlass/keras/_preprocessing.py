@@ -10,12 +10,21 @@ import keras
 _LOOKUPS = (keras.layers.StringLookup, keras.layers.IntegerLookup)
 
 
-def reload_normalization(model: Any) -> None:
-    """Makes `Normalization` layers use their weights. They compute with copies, which `adapt` has made."""
-    for layer in model._flatten_layers():
-        if isinstance(layer, keras.layers.Normalization) and layer.weights:
-            layer.finalize_state()
-            model.test_function = model.predict_function = None
+def normalization_layers(model: Any) -> list[Any]:
+    """Returns the `Normalization` layers whose statistics are weights."""
+    layers = model._flatten_layers()
+    return [layer for layer in layers if isinstance(layer, keras.layers.Normalization) and layer.weights]
+
+
+def reload_normalization(model: Any, retraces: bool = False) -> None:
+    """Makes `Normalization` layers use their weights. They and any compiled steps compute with copies."""
+    for layer in normalization_layers(model):
+        layer.finalize_state()
+        model.test_function = model.predict_function = None
+    if retraces:
+        if keras.backend.backend() == "jax":
+            sys.modules["jax"].clear_caches()
+        model.make_train_function(force=True)
 
 
 def vocabulary_hash() -> int | None:

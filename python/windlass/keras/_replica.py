@@ -1,5 +1,7 @@
 """Presents a Keras model and its optimizers to the strategies."""
 
+import secrets
+import sys
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
@@ -11,8 +13,9 @@ from keras.src.random import seed_generator
 from numpy.typing import NDArray
 
 from .._errors import refused
-from .._state import _random
+from .._state import _random, _tree
 from .._state._replica import Kind, Named, Replica
+from . import _preprocessing
 from ._internals import attach_state
 
 # The distance between the workers' seeds. On PyTorch, seed s + 1 repeats the draws of seed s one call later.
@@ -24,8 +27,10 @@ class KerasReplica(Replica):
 
     has_running_loss = True
 
-    def __init__(self, model: Any, earlier: Replica | None) -> None:
+    def __init__(self, model: Any, earlier: Replica | None, is_site: bool) -> None:
         self.model, self.optimizers = model, _optimizers(model)
+        # Only in a study do these statistics change during `fit`.
+        self._follows_normalization = is_site
         weights = model.weights
         if not weights:
             raise refused(
@@ -60,7 +65,15 @@ class KerasReplica(Replica):
         return dict(zip(names, self.values([self._weights[name] for name in names]), strict=True))
 
     def write(self, arrays: Mapping[str, NDArray[Any]]) -> None:
+        before = self.normalization() if self._follows_normalization else None
         self.assign([self._weights[name] for name in arrays], list(arrays.values()))
+        if before is not None and before != self.normalization():
+            _preprocessing.reload_normalization(self.model, retraces=True)
+
+    def normalization(self) -> str:
+        """Returns a hash of the statistics of all `Normalization` layers."""
+        layers = _preprocessing.normalization_layers(self.model)
+        return _tree.digest(self.values([weight for layer in layers for weight in layer.weights]))
 
     def values(self, variables: Sequence[Any]) -> list[NDArray[Any]]:
         """Returns the values of any variables of the model, its metrics or its optimizers."""
@@ -86,7 +99,16 @@ class KerasReplica(Replica):
 
     def diverge_seeds(self, rank: int) -> None:
         """Gives this worker its own dropout masks. Rank 0 keeps those of a single process."""
+        if _random.is_secret("python"):
+            # The layers have drawn their seeds from that generator while it still had the run's seed.
+            rank = secrets.randbits(30)
         states = self._seed_states() + _global_seed_state() if rank else []
+        if (
+            rank
+            and (tf := sys.modules.get("tensorflow"))
+            and (seed := tf.compat.v1.get_seed(0)[0]) is not None
+        ):
+            tf.random.set_seed((seed + rank * _SEED_STRIDE) % (1 << 30))
         for state, (seed, counter) in zip(states, self.values(states), strict=True):
             state.assign(np.array([(int(seed) + rank * _SEED_STRIDE) % (1 << 30), counter], state.dtype))
 
@@ -127,6 +149,8 @@ class KerasReplica(Replica):
     def load_own_state(self, state: Any) -> None:
         (seeds, metrics, global_seed), epoch_state = state
         self.epoch_state.update(epoch_state)
+        if _random.is_secret("python"):
+            seeds = global_seed = []
         if global_seed:
             with _random.preserved():
                 self.assign([seed_generator.global_seed_generator().state], global_seed)

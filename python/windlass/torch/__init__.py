@@ -10,6 +10,7 @@ from .._runtime._launcher import is_alone, rank
 from .._session import session
 from .._state import _random
 from . import _observer
+from ._data import _huggingface
 from ._drivers._joined import Joined, Request
 from ._embedding import Embedding, EmbeddingBag
 from ._exchange import _group
@@ -60,7 +61,7 @@ def join(
         overlap: Whether to send each gradient as soon as `backward()` computes it. This selects
             `"gradients"`, and the gradients must not be accumulated, clipped or scaled.
         partition: Pass False if the loader has only this worker's data. A `DistributedSampler` and the
-            results of `windlass.shard` are recognized without this.
+            results of `windlass.shard` and `split_dataset_by_node` are recognized without this.
         resume: Pass False if the script continues from its own checkpoints. After a restart, Windlass then
             skips nothing.
         labels: The class of each example, for `--partition`. Defaults to the dataset's `targets`.
@@ -174,6 +175,7 @@ def no_sync() -> Iterator[None]:
 if not is_alone():
     _random.seed_unseeded_torch()
     _observer.install()
+    _huggingface.install()
 if torch.distributed.is_available():
     from . import _distributed
 

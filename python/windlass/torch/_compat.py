@@ -73,6 +73,15 @@ def is_summed(loss: Any) -> bool:
     return getattr(getattr(loss, "grad_fn", None), "_saved_reduction", None) == 2
 
 
+def has_unequal_weights(loss: Any) -> bool:
+    """Whether this is a cross-entropy with class weights, or with ignored targets such as padding."""
+    node = getattr(loss, "grad_fn", None)
+    if not hasattr(type(node), "_saved_total_weight"):
+        return False
+    saved: Any = node
+    return saved._saved_weight is not None or float(saved._saved_total_weight) != saved._saved_target.numel()
+
+
 def is_constructed(module: nn.Module) -> bool:
     """Whether `nn.Module.__init__` has run."""
     return "_modules" in vars(module)
@@ -107,6 +116,11 @@ def index_source_of(iterator: LoaderIterator) -> Any:
     """Returns this epoch's iterator over the indices of each batch, or None if batches have no indices."""
     has_indices = iterator._auto_collation and not isinstance(iterator._dataset, IterableDataset)
     return iterator._sampler_iter if has_indices else None
+
+
+def sampler_of(iterator: LoaderIterator) -> Any:
+    """Returns the batch sampler of an iterator's DataLoader, or its sampler if it does not batch."""
+    return iterator._index_sampler
 
 
 def uses_python_reducer(wrapper: DistributedDataParallel) -> bool:

@@ -8,7 +8,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from .._session import Driver, session
-from . import _patches, _registry
+from . import _patches, _privacy, _registry
 from ._exchange import _schedules
 from ._exchange._group import Follower
 from ._exchange._training import Training
@@ -58,7 +58,7 @@ def driver() -> TorchDriver:
 
 def install() -> None:
     """Starts observing."""
-    _registry.install()
+    _registry.install(_privacy.on_creation)
     _patches.BACKWARD.install(_backward)
     _patches.LOAD_STATE_DICT.install(_load_state_dict)
     _patches.LOADER_LENGTH.install(_loader_length)

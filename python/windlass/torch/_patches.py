@@ -1,6 +1,7 @@
 """Every attribute of PyTorch that Windlass replaces. A patch only forwards its calls to a handler."""
 
 import functools
+import importlib.util
 import sys
 from collections.abc import Callable
 from types import ModuleType
@@ -85,6 +86,25 @@ INIT_PROCESS_GROUP = _ImportedPatch(torch.distributed, "init_process_group")
 NEW_GROUP = Patch(*_compat.NEW_GROUP)
 DDP_INIT = Patch(DistributedDataParallel, "__init__")
 DDP_COMM_HOOK = Patch(DistributedDataParallel, "register_comm_hook")
+
+
+def after_import(name: str, callback: Callable[[ModuleType], None]) -> None:
+    """Calls back with a module of an optional library, as soon as the script has imported it."""
+    if name in sys.modules:
+        return callback(sys.modules[name])
+
+    class Finder:
+        def find_spec(self, requested: str, *_: Any) -> Any:
+            if requested != name:
+                return None
+            sys.meta_path.remove(self)
+            spec: Any = importlib.util.find_spec(name)
+            if spec is not None:
+                execute = spec.loader.exec_module
+                spec.loader.exec_module = lambda module: (execute(module), callback(module))
+            return spec
+
+    sys.meta_path.insert(0, Finder())
 
 
 def replace_step(optimizer: Optimizer, step: Callable[[Any], Any]) -> Callable[[], None]:

@@ -3,6 +3,7 @@
 import gc
 import itertools
 import weakref
+from collections.abc import Callable
 from typing import Any, TypeVar
 
 import torch
@@ -18,12 +19,17 @@ _objects = {kind: weakref.WeakValueDictionary[int, Any]() for kind in _KINDS}
 _numbers = itertools.count()
 
 
-def install() -> None:
-    """Records the objects that exist, and all that are created from now on."""
+def install(on_creation: Callable[[Any], None]) -> None:
+    """Records the objects that exist and all that are created from now on, and calls back with each."""
+
+    def create(allocate: Callable[[type], Any], cls: type, /, *_: Any, **__: Any) -> Any:
+        on_creation(value := _record(allocate(cls)))
+        return value
+
     for found in scan(_KINDS):
-        _record(found)
+        on_creation(_record(found))
     for patch in _patches.CREATION:
-        patch.install(lambda allocate, cls, /, *_, **__: _record(allocate(cls)))
+        patch.install(create)
 
 
 def _record(value: T) -> T:

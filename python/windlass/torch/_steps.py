@@ -1,7 +1,7 @@
 """Derives a script's steps, with their examples and losses, from its backward passes and optimizer calls."""
 
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -9,9 +9,14 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from .._errors import warn
+from .._runtime._fingerprint import fields_of
 from . import _compat, _registry
 
 Closure = Callable[[], Any]
+
+_NESTING = (torch.Tensor, np.ndarray, Mapping, list, tuple)
+_DEPTH_MAX = 8
 
 
 class StepTracker:
@@ -116,10 +121,30 @@ def loss_of(tensors: Any) -> float | None:
     return float(tensors.detach()) / (scalers[-1].get_scale() if scalers else 1)
 
 
-def examples_in(batch: Any) -> int:
-    """Returns the length of the first tensor in a batch."""
-    if isinstance(batch, (torch.Tensor, np.ndarray)):
-        return len(batch) if batch.ndim else 1
-    if isinstance(batch, Mapping):
-        batch = list(batch.values())
-    return examples_in(batch[0]) if isinstance(batch, (list, tuple)) and batch else 1
+def examples_in(batch: Any, batch_size: int | None = None) -> int:
+    """Returns the length of a batch's first tensor or list. `batch_size` is that of its loader, if known."""
+    column, is_in_object = next(_columns(batch, _DEPTH_MAX), ((), False))
+    rows = column.shape[0] if isinstance(column, (torch.Tensor, np.ndarray)) else len(column) or 1
+    if not batch_size or rows <= batch_size:
+        return rows
+    # The tensors of an object, such as a batch of graphs, often have several rows per example.
+    if is_in_object:
+        return batch_size
+    warn(
+        f"the first tensor of a batch has more rows than the batch size of {batch_size}, and Windlass counts "
+        "and weights each row as an example",
+        hint="if the rows are not examples, put a tensor with one row per example first",
+    )
+    return rows
+
+
+def _columns(value: Any, depth: int, is_in_object: bool = False) -> Iterator[tuple[Any, bool]]:
+    """Yields the tensors of a batch, and its lists of strings, numbers or objects of one type."""
+    if isinstance(value, (torch.Tensor, np.ndarray)):
+        if value.ndim:
+            yield (value.unbind() if getattr(value, "is_nested", False) else value), is_in_object
+    elif isinstance(value, list) and len(set(map(type, value))) == 1 and not isinstance(value[0], _NESTING):
+        yield value, is_in_object
+    elif depth and not isinstance(value, (str, bytes, int, float)):
+        for field in fields_of(value):
+            yield from _columns(field, depth - 1, is_in_object or not isinstance(value, _NESTING))

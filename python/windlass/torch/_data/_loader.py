@@ -3,25 +3,30 @@
 import contextlib
 import gc
 import itertools
+import sys
 import weakref
 from collections.abc import Generator, Iterator
 from typing import Any
 
 import numpy as np
 import torch
+from torch.utils.data import DistributedSampler
 
 from ..._batches import Epoch, StreamEpoch, deliver
 from ..._errors import refused, warn
+from ..._runtime import _agreement
 from ..._runtime._launcher import rank, worker_info, world_size
 from ..._state._progress import Cursor
+from .. import _privacy
 from .._exchange._average import AverageTraining
 from .._exchange._group import Follower
 from .._exchange._training import Training
 from .._observer import driver
 from .._steps import examples_in
+from . import _poisson
 from ._epochs import Fetcher, IndexEpoch
 from ._order import Batching, Division, division_of, has_indices, length_of, total_if_sharded
-from ._stream import every_nth
+from ._stream import Stream
 
 
 class PartitionedLoader:
@@ -30,7 +35,13 @@ class PartitionedLoader:
     def __init__(self, loader: Any, partition: bool, labels: Any, is_federated: bool) -> None:
         self.original = loader
         self.division = division_of(loader, partition, is_federated)
-        self.has_indices = has_indices(loader)
+        # The dataset that all workers must have, because they partition it by position.
+        self._common = None if self.division is Division.OWN else getattr(loader, "dataset", loader)
+        # An Opacus loader draws its own batches, from the examples that stay with this worker.
+        self.is_poisson = _privacy.is_poisson(loader)
+        if self.is_poisson and self.division is not Division.OWN:
+            self.original, self.division = _poisson.partition(loader, labels), Division.OWN
+        self.has_indices, self._stream = has_indices(loader) and not self.is_poisson, Stream()
         self._batching = Batching(loader, labels) if self.has_indices else None
         self._fetcher = None if self._batching is None else Fetcher(loader)
         if self._batching is None and self.division is Division.FIXED and worker_info().partition != "iid":
@@ -56,6 +67,8 @@ class PartitionedLoader:
         length = length_of(dataset) or 0
         if self.division is not Division.OWN:
             return length
+        if self._common is not None:
+            return len(self._common)
         own = length_of(getattr(self.original, "sampler", None)) or length
         return total_if_sharded(dataset) or own * world_size()
 
@@ -105,18 +118,52 @@ class PartitionedLoader:
             return self.read_all()
         if isinstance(self.original, (list, tuple)) or world_size() == 1:
             return itertools.islice(self.read_all(), rank(), None, world_size())
-        return every_nth(self.read_all, None if training is None else training.strategy, epoch)
+        return self._stream.own_batches(self.read_all, None if training is None else training.strategy, epoch)
 
     def open_epoch(self, training: Training, cursor: Cursor) -> Epoch:
         """Returns the source of this worker's batches."""
         if isinstance(training, AverageTraining):
             training.check_structure()
+        if training.privacy is not None and self.is_poisson:
+            self.prepare_privacy(training.privacy)
+        if _privacy.splits_batches(self.original):
+            # Skipping a part of a batch would leave the optimizer with its signal to skip a step.
+            cursor.offset = 0
         if self._batching is None or self._fetcher is None:
             return StreamEpoch(
-                training.strategy, cursor, lambda: self._own_stream(training, cursor.epoch), examples_in
+                training.strategy, cursor, lambda: self._own_stream(training, cursor.epoch), self._examples_in
             )
         dataset = self.original.dataset
         return IndexEpoch(training.strategy, cursor, self._batching, self.division, self._fetcher, dataset)
+
+    def _examples_in(self, batch: Any) -> int:
+        # An empty batch of Opacus is a step too, and the sizes of its batches are private.
+        return 1 if self.is_poisson else examples_in(batch, getattr(self.original, "batch_size", None))
+
+    def prepare_privacy(self, privacy: _privacy.Privacy) -> None:
+        """Adapts Opacus to the partition. Raises `Refused` if its accountant would count too little."""
+        if self.is_poisson:
+            own, steps = len(self.original.dataset), len(_poisson.poisson_sampler_of(self.original))
+            return privacy.set_partition(own, own if self._common is None else len(self._common), steps)
+        sampler = getattr(self.original, "sampler", None)
+        reshuffles = isinstance(sampler, DistributedSampler) and sampler.shuffle
+        if worker_info().clients > 1 and (self.division is not Division.OWN or reshuffles):
+            raise refused(
+                "with Opacus, every example must stay with one worker, and keep the rate at which it is "
+                "sampled",
+                hint="pass the loader that make_private() returns, with poisson_sampling=True, or call "
+                "windlass.shard() on the data before make_private()",
+            )
+
+    def on_first_training(self, training: Training, cursor: Cursor) -> None:
+        """Called once the script is known to train on this loader."""
+        self.has_trained = True
+        if training.privacy is not None and not self.is_poisson:
+            self.prepare_privacy(training.privacy)
+        is_indexed = self.has_indices or self.is_poisson or isinstance(self.original, (list, tuple))
+        if is_indexed and self._common is not None and world_size() > 1:
+            key = f"epoch {cursor.epoch} of training {training.strategy.progress.training}"
+            _agreement.record_dataset(key, self._common)
 
     def read_rest(self, epoch: Epoch) -> Iterator[Any]:
         """Returns all batches except the first of this worker, for a loop that turns out not to train."""
@@ -180,6 +227,11 @@ class _Iterator:
 
     def _advance_enumerate(self, count: int) -> None:
         """Makes `enumerate(loader)` continue its count, on which gradient accumulation usually depends."""
+        if self._training.strategy.averages and sys._getframe(2).f_globals.get("__name__") == "tqdm.std":
+            warn(
+                "tqdm hides the loader from enumerate(), whose count starts at 0 in the resumed epoch",
+                hint="if training depends on that count, write tqdm(enumerate(loader), total=len(loader))",
+            )
         self._is_counting = True
         for counter in gc.get_referrers(self):
             if type(counter) is enumerate:
@@ -207,7 +259,8 @@ def _train(loader: PartitionedLoader, training: Training, completed: list[int]) 
                 training.on_batch(key, batch)
                 delivered += 1
                 yield batch.data
-                loader.has_trained |= cursor.has_trained
+                if cursor.has_trained and not loader.has_trained:
+                    loader.on_first_training(training, cursor)
                 if loader.is_guessed and not cursor.has_trained:
                     break
             else:
@@ -223,7 +276,7 @@ def _train(loader: PartitionedLoader, training: Training, completed: list[int]) 
                     )
                 return
     finally:
-        training.batches.pop(key, None)
+        training.on_epoch_end(key)
         if opened and not opened[0][1].has_trained:
             # No step has used these examples.
             training.steps.take_examples()

@@ -21,6 +21,7 @@ from ..._runtime import _partition
 from ..._runtime._launcher import worker_info
 from ..._state import _random
 from .._exchange import _group
+from ._huggingface import node_split_of
 
 Indices = NDArray[np.int64]
 # A sampler with more indices than this is read as it goes, because it is probably meant to be endless.
@@ -53,6 +54,8 @@ def division_of(loader: Any, partition: bool, is_federated: bool) -> Division:
                 hint="pass num_replicas=windlass.world_size() and rank=windlass.rank(), or remove the "
                 "sampler",
             )
+        return Division.OWN
+    if node_split_of(dataset) == (info.rank, info.size) and not _group.has_peers():
         return Division.OWN
     if info.clients > 1 and total_if_sharded(dataset):
         note("the dataset is as long as a result of windlass.shard(), so it is not partitioned again")
@@ -174,8 +177,7 @@ class Batching:
             if self.shuffles:
                 indices = np.random.default_rng((seed, epoch)).permutation(len(indices))
             return self.regroup(indices[rank::size])
-        with _random.preserved():
-            _random.reseed(seed, epoch)
+        with _random.seeded(seed, epoch):
             return Order.of(list(self._batch_sampler)[rank::size])
 
     def rows(self) -> Indices:

@@ -1,39 +1,162 @@
-"""Divides an iterable of batches among the workers, when its batches have no indices."""
+"""Divides an iterable of batches among the workers, when its batches have no indices.
 
+Every worker reads all batches, and takes every n-th. That requires them to read the same stream, which their
+first batches show. If they do not, each worker trains on the whole of its own. Streams can also begin alike
+by chance, so ever fewer of the later batches are compared too, without waiting for the other workers.
+"""
+
+import contextlib
 import itertools
+import json
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from ..._errors import warn
+from ..._runtime import _fingerprint
+from ..._runtime._fingerprint import Fingerprint
 from ..._runtime._launcher import rank, seed, world_size
 from ..._state import _random, _tree
+from ..._state._files import write_atomically
 from ..._strategies import Average, Strategy
+from ..._strategies.board import Board
+from ..._windlass import RolledBack, RunEnded
+from .._exchange import _group
+
+# How long a worker waits for the first batches of the others, in the modes where it otherwise would not.
+_WAIT_SECONDS = 30
+_HINT = "if the script has split the stream, pass partition=False to join(); otherwise, seed its shuffles"
+# The number of later batches that a worker keeps posted, and the rows of each fingerprint that it posts.
+_SAMPLES_MAX, _SAMPLED_ROWS = 32, slice(None, None, 4)
+
+_numbers = itertools.count()
 
 
-def every_nth(read: Callable[[], Iterator[Any]], strategy: Strategy | None, epoch: int) -> Iterator[Any]:
-    """Yields this worker's batches. Every worker reads all of them, with the same random numbers."""
-    if isinstance(strategy, Average):
-        state = strategy.broadcast(_random.capture, "starting an epoch")
-    else:
-        with _random.preserved():
-            _random.reseed(seed(), epoch)
-            state = _random.capture()
-    return _read_with(read, state)
+class Stream:
+    """An iterable that is read once per epoch."""
+
+    def __init__(self) -> None:
+        self._number = next(_numbers)
+        # Whether all workers read the same batches, once that is known.
+        self._is_common: bool | None = None
+        # The key and the fingerprint of the first batch that this worker has posted.
+        self._posted: tuple[str, Fingerprint] | None = None
+        # The fingerprints of later batches, by epoch and position.
+        self._samples: dict[str, Fingerprint] = {}
+
+    def own_batches(
+        self, read: Callable[[], Iterator[Any]], strategy: Strategy | None, epoch: int
+    ) -> Iterator[Any]:
+        """Yields this worker's batches of an epoch."""
+        if isinstance(strategy, Average):
+            state = strategy.broadcast(_random.capture, "starting an epoch")
+        else:
+            with _random.seeded(seed(), epoch):
+                state = _random.capture_all()
+        return self._select(_read_groups(read, state), strategy, epoch)
+
+    def _select(self, groups: Iterator[list[Any]], strategy: Strategy | None, epoch: int) -> Iterator[Any]:
+        with contextlib.closing(groups):  # type: ignore[type-var]
+            for position, group in enumerate(groups):
+                # The other processes of a torchrun job could not learn the result.
+                if strategy is not None and not _group.has_peers():
+                    if position == 0:
+                        self._compare_first(group[:1], strategy, epoch)
+                    elif self._is_common and (position.bit_count() == 1 or len(group) < world_size()):
+                        self._compare_later(group[:1], strategy, f"{epoch}:{position}")
+                yield from group if self._is_common is False else group[rank() : rank() + 1]
+
+    def _compare_first(self, batches: list[Any], strategy: Strategy, epoch: int) -> None:
+        own = _fingerprint.of_batch(batches)
+        if batches and not own:
+            warn(
+                f"Windlass cannot look into a batch of type {type(batches[0]).__name__}, so it assumes that "
+                "all workers read the same stream, and gives each every n-th batch",
+                hint=_HINT,
+            )
+        if isinstance(strategy, Average):
+            found = strategy.peers.gather((own, self._is_common), "comparing streams").values()
+            firsts, earlier = zip(*found, strict=True)
+            self._is_common = False not in earlier and _are_alike(list(firsts))
+        elif self._is_common is None:
+            self._is_common = self._compare_without_collectives(own, strategy, epoch)
+        if self._is_common is False:
+            warn(
+                "the workers read different streams of batches, so each trains on all of its own", hint=_HINT
+            )
+
+    def _compare_later(self, batches: list[Any], strategy: Strategy, place: str) -> None:
+        """The worker that gets to a batch last notices a difference, and the others at their next post."""
+        own = [column[_SAMPLED_ROWS] for column in _fingerprint.of_batch(batches)]
+        self._samples = dict([*self._samples.items(), (place, own)][-_SAMPLES_MAX:])
+        key, board = f"later batches of stream {self._number}", Board(strategy.connection)
+        try:
+            posted = [json.loads(text) for text in board.exchange(key, json.dumps(self._samples).encode(), 0)]
+        except RolledBack:
+            strategy.launcher.restart()
+        except RunEnded:
+            return  # The next call rejoins, or reports the end.
+        columns = ([samples[place] for samples in posted if place in samples] for place in self._samples)
+        if not all(map(_are_alike, columns)):
+            self._is_common = self._save(strategy, False)
+            warn(
+                "the workers' streams begin alike but then differ, so examples have been skipped; from here "
+                "on, each worker trains on all of its own stream",
+                hint=_HINT,
+            )
+
+    def _save(self, strategy: Strategy, is_common: bool) -> bool:
+        """A restarted worker may be in another epoch than the others, and could not compare again."""
+        file = strategy.launcher.directory / f"worker-{rank()}.stream-{self._number}.json"
+        if not isinstance(strategy, Average):
+            with contextlib.suppress(OSError):
+                write_atomically(file, json.dumps({"is_common": is_common}).encode())
+        return is_common
+
+    def _compare_without_collectives(self, own: Fingerprint, strategy: Strategy, epoch: int) -> bool | None:
+        link, board = strategy.launcher, Board(strategy.connection)
+        if saved := list(link.directory.glob(f"worker-*.stream-{self._number}.json")):
+            return all(json.loads(file.read_text())["is_common"] for file in saved)
+        # A worker that has not been selected for a round has not begun to read.
+        waits = self._posted is None and (link.mode != "fedavg" or link.is_lockstep)
+        key, own = self._posted = self._posted or (
+            f"first batch of stream {self._number} in epoch {epoch}",
+            own,
+        )
+        posted = board.exchange(key, json.dumps(own).encode(), _WAIT_SECONDS if waits else 0)
+        return None if len(posted) < 2 else self._save(strategy, _are_alike(list(map(json.loads, posted))))
 
 
-def _read_with(read: Callable[[], Iterator[Any]], state: dict[str, Any]) -> Iterator[Any]:
-    """Keeps the draws of the iterable apart from those of the model, which differ between workers."""
+def _are_alike(batches: list[Fingerprint]) -> bool:
+    """Whether these are the same examples. Random augmentations change some of their tensors, but not all."""
+    first, *others = batches
+    if all(_fingerprint.are_equal(first, other) for other in others):
+        return True
+    varied = [(index, column) for index, column in enumerate(first) if len(set(column)) > 1]
+    for index, column in varied:
+        if all(index < len(other) and _fingerprint.are_close(column, other[index]) for other in others):
+            warn(
+                "the workers' batches are equal only in part, and each takes every n-th batch of its "
+                "stream, which loses examples unless random augmentations are the only difference",
+                hint=_HINT,
+            )
+            return True
+    return False
+
+
+def _read_groups(read: Callable[[], Iterator[Any]], state: dict[str, Any]) -> Iterator[list[Any]]:
+    """Yields a batch for each worker at a time, with the iterable's draws kept apart from the model's."""
     initial, iterator = _tree.dumps(state), None
     try:
         while True:
             with _random.preserved():
-                _random.restore(state)
+                _random.restore_all(state)
                 iterator = read() if iterator is None else iterator
                 group = list(itertools.islice(iterator, world_size()))
-                state = _random.capture()
-            yield from group[rank() : rank() + 1]
+                state = _random.capture_all()
+            yield group
             if len(group) < world_size():
                 return
     finally:
         # If the model has drawn nothing, the next epoch would otherwise repeat this order.
-        if _tree.dumps(_random.capture()) == initial:
+        if _tree.dumps(_random.capture_all()) == initial:
             _random.restore(state)

@@ -98,7 +98,7 @@ class Link:
                 self.client.define_model(variables)
         if not self.client.watch():
             raise RunEnded("the run has ended")
-        self.client = self._rejoin()
+        self.client = self.launcher.client = self._rejoin()
         if self.client.model_revision() != revision + 1:
             self.launcher.restart()
         self.is_reconnecting = False

@@ -6,9 +6,11 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
+from torch.utils.data import DistributedSampler
 
+from ..._state._objects import is_instance
 from .. import _patches
-from .._compat import LoaderIterator, index_source_of, position_of
+from .._compat import LoaderIterator, index_source_of, position_of, sampler_of
 from .._data._order import length_of
 from .._steps import examples_in
 
@@ -19,8 +21,10 @@ _EPOCH, _SIZES = "_windlass_epoch", "_windlass_sizes"
 class _Epoch:
     """One loop over a loader. The script may load batches before it trains on them, as Accelerate does."""
 
-    def __init__(self, iterator: LoaderIterator, dataset_id: int) -> None:
-        self._iterator, self.dataset_id = weakref.ref(iterator), dataset_id
+    def __init__(self, iterator: LoaderIterator, dataset: Any) -> None:
+        self._iterator, self.dataset_id = weakref.ref(iterator), id(dataset)
+        # The dataset, if the ranks partition it by position.
+        self.common_dataset = dataset if _is_distributed(sampler_of(iterator)) else None
         self.unloaded = length_of(iterator)
         # The sizes of the batches that are loaded, but not yet part of a step.
         self.pending = deque[int]()
@@ -99,7 +103,7 @@ class Loaders:
         # With persistent workers, one iterator serves all epochs.
         epoch: _Epoch | None = getattr(iterator, _EPOCH, None) if yielded else None
         if epoch is None:
-            setattr(iterator, _EPOCH, epoch := _Epoch(iterator, id(dataset)))
+            setattr(iterator, _EPOCH, epoch := _Epoch(iterator, dataset))
             self._read = [other for other in self._read if other.dataset_id != id(dataset)]
             if previous is not None and not previous.has_ended and previous.dataset_id == id(dataset):
                 if previous.is_exhausted:
@@ -144,6 +148,11 @@ class Loaders:
         self._on_epoch_end()
 
 
+def _is_distributed(sampler: Any) -> bool:
+    is_accelerate = is_instance(sampler, "accelerate.data_loader", "BatchSamplerShard")
+    return is_accelerate or isinstance(getattr(sampler, "sampler", sampler), DistributedSampler)
+
+
 def _next_indices(draw: Callable[..., Any], iterator: LoaderIterator) -> Any:
     """Records the size of each batch, which a tensor's first dimension does not always show."""
     indices, source = draw(iterator), index_source_of(iterator)
@@ -156,4 +165,6 @@ def _next_indices(draw: Callable[..., Any], iterator: LoaderIterator) -> Any:
 
 def _with_size(batch: Any, iterator: LoaderIterator) -> tuple[Any, int]:
     _, sizes = getattr(iterator, _SIZES, (None, None))
-    return batch, sizes and sizes.popleft() or examples_in(batch)
+    return batch, sizes and sizes.popleft() or examples_in(
+        batch, getattr(sampler_of(iterator), "batch_size", None)
+    )

@@ -90,6 +90,11 @@ class LocalTrainer(Trainer):
         link = self.link
         if self._strategy is not None:
             self._strategy.abandon()
+            warn(
+                "the script has wrapped a model in DDP again, so any outer optimizer starts over, and the "
+                "summary covers only the steps from here on",
+                hint="to keep them, wrap the model only once",
+            )
         replica = DdpReplica(models, link.client.parameters_min())
         variables = Variables(replica, "updates", is_released_format=False)
         declared = [(name, shape, name in variables.statistics) for name, shape in variables.declared]
@@ -155,7 +160,7 @@ class LocalTrainer(Trainer):
         if (strategy := self._strategy) is None:
             raise self._no_ddp()
         self._forget_undone_load()
-        strategy.finish()
+        strategy.finish_after_script()
         if self.link.rank > 0:
             return {}
         if (calls := self.link.calls - self._calls_before) > _SETUP_CALLS:

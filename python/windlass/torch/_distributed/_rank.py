@@ -12,7 +12,7 @@ from typing import NoReturn
 import numpy as np
 
 from ..._errors import refused
-from ..._runtime import _exit
+from ..._runtime import _agreement, _exit
 from ..._runtime._connection import restarting
 from ..._runtime._launcher import Launcher
 from ..._state import _model_file, _random
@@ -92,6 +92,7 @@ class Rank(TorchDriver, abc.ABC):
         link.wait_for_collectives()
         client.leave_groups()
         model = self._finish_model()
+        _agreement.compare(link.launcher)
         if link.rank == 0:
             _model_file.write(link.launcher.directory / STATE_DICT_FILE, model)
         client.leave()

@@ -9,8 +9,9 @@ from torch import nn
 from torch.optim import Optimizer
 
 from ..._errors import refused
+from ..._runtime import _agreement
 from ..._runtime._launcher import Launcher
-from .. import _patches, _registry
+from .. import _patches, _privacy, _registry
 from .._patches import Function
 from .._steps import StepTracker, loss_of
 from ._ddp import Hook, Wrapped
@@ -27,7 +28,8 @@ class Trainer(Rank):
         self.loaders = Loaders(self._end_epoch, self._on_unclear_epoch)
         # The models that were wrapped with no backward pass in between, such as the two of a GAN.
         self.latest: list[Wrapped] = []
-        self._has_run_backward = False
+        self._has_run_backward, self._step_count = False, 0
+        self._privacy: _privacy.Privacy | None = None
         _patches.SCALER_STEP.install(self._step_with_scaler)
 
     def _observe_ddp(self, hook: Hook | None, hook_reason: str) -> None:
@@ -71,6 +73,8 @@ class Trainer(Rank):
         self._steps.on_backward(loss)
         self.loaders.after_backward()
         self._after_backward()
+        if self._privacy is None and (private := _privacy.wrappers_of(_registry.optimizers())):
+            self._privacy = _privacy.Privacy(self.link.launcher, private)
 
     def after_step(self, optimizer: Optimizer) -> None:
         parameters = _registry.parameters_of(optimizer)
@@ -79,7 +83,18 @@ class Trainer(Rank):
             return
         self._check(optimizer)
         if self._steps.on_optimizer_step(optimizer):
-            self.loaders.after_step(lambda examples: self._step(examples, self._steps.loss))
+            self.loaders.after_step(self._report_step)
+
+    def _report_step(self, examples: int) -> None:
+        if self._privacy is None:
+            self._step(examples, self._steps.loss)
+        else:
+            self._step(self._privacy.after_step(self._steps.stepped), None)
+        self._step_count += 1
+        if self._step_count == 1 and (epoch := self.loaders.trained) and epoch.common_dataset is not None:
+            _agreement.record_dataset("first loader", epoch.common_dataset)
+        if self._step_count in _agreement.STEPS:
+            _agreement.compare(self.link.launcher)
 
     def _step_with_scaler(
         self, step: Function, scaler: Any, optimizer: Any, *args: Any, **kwargs: Any

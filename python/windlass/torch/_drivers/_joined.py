@@ -13,7 +13,7 @@ from ..._runtime import _partition
 from ..._runtime._launcher import Launcher, launcher
 from ..._session import session
 from ..._strategies import Average, Gradients, choose
-from .. import _compat
+from .. import _compat, _privacy
 from .._data._loader import PartitionedLoader
 from .._data._order import Division
 from .._exchange import _group
@@ -83,8 +83,14 @@ class Joined(TorchDriver):
         _row_optim.configure(replica.table_modules, replica.state.optimizers())
         if link.rank == 0 and not link.is_evaluator:
             _note_sparse_embeddings(request.models)
+            _warn_about_extra_state(request.models)
         loader = _partitioned(request, link.is_federated)
-        training = _start(request, link, replica, loader)
+        private = _privacy.wrappers_of([*request.optimizers, *replica.state.optimizers()])
+        training = _start(request, link, replica, loader, bool(private))
+        if private:
+            training.privacy = _privacy.Privacy(link, private)
+            if loader is not None and not loader.is_guessed:
+                loader.prepare_privacy(training.privacy)
         if loader is not None:
             loader.count_fillers(training)
         if loader is not None and loader.division is not Division.OWN and link.size > 1:
@@ -179,6 +185,16 @@ def _check_tables(request: Request) -> None:
             raise refused(f"embedding tables cannot be used with {obstacle}", hint=hint)
 
 
+def _warn_about_extra_state(models: list[nn.Module]) -> None:
+    for module in (module for model in models for module in model.modules()):
+        if type(module).get_extra_state is not nn.Module.get_extra_state:
+            warn(
+                f"the extra state of {type(module).__name__} is neither synchronized nor restored after a "
+                "restart",
+                hint="keep whatever training changes in buffers",
+            )
+
+
 def _note_sparse_embeddings(models: list[nn.Module]) -> None:
     for module in (module for model in models for module in model.modules()):
         if not isinstance(module, (nn.Embedding, nn.EmbeddingBag)):
@@ -192,7 +208,11 @@ def _note_sparse_embeddings(models: list[nn.Module]) -> None:
 
 
 def _start(
-    request: Request, link: Launcher, replica: TorchReplica, loader: PartitionedLoader | None
+    request: Request,
+    link: Launcher,
+    replica: TorchReplica,
+    loader: PartitionedLoader | None,
+    is_private: bool,
 ) -> Training:
     optimizer, gradients_obstacle = server_equivalent(
         request.optimizers, replica.parameters(), link.is_released_format
@@ -200,6 +220,8 @@ def _start(
     average_obstacle = "overlap=True sends gradients to the servers' optimizer" if request.overlap else None
     if _group.has_peers():
         average_obstacle = gradients_obstacle = "the worker consists of several processes"
+    if is_private:
+        average_obstacle = gradients_obstacle = "Opacus clips gradients and adds noise in optimizer.step()"
     share = choose(
         link, request.share, average_obstacle=average_obstacle, gradients_obstacle=gradients_obstacle
     )

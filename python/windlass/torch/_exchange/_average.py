@@ -35,6 +35,8 @@ class AverageTraining(Training):
         # The loaders that the latest batches came from, and whether a gradient has been computed on those.
         self._advanced: set[object] = set()
         self._has_used_batches = False
+        # Whether the workers' batches have ever differed in size, and the backward passes since an epoch.
+        self._has_uneven_batch, self._passes_without_batch = False, 0
         # Whether `no_sync` has left gradients that are not averaged yet.
         self._has_local_gradients = False
         # The gradient tensors of the last exchange, and the optimizers that have stepped since.
@@ -64,15 +66,13 @@ class AverageTraining(Training):
         if self._has_used_batches:
             self._advanced, self._has_used_batches = set(), False
         self._advanced.add(loader)
+        self._has_uneven_batch |= not batch.is_even
         super().on_batch(loader, batch)
 
     def backward(self, run_backward: Callable[[], None], roots: Any, loss: float | None) -> None:
-        if not self.strategy.progress.steps and self.strategy.launcher.size > 1 and _compat.is_summed(roots):
-            warn(
-                'the loss has reduction="sum", but gradients are averaged over the workers, so they are '
-                "smaller than those of the joined batch",
-                hint='use reduction="mean", or multiply the loss by windlass.world_size()',
-            )
+        if not self.strategy.progress.steps and self.strategy.launcher.size > 1:
+            _check_loss(roots)
+        self._check_batches_are_known()
         self.strategy.prepare()
         self.steps.before_backward()
         reported = self.steps.loss_before_step(loss)
@@ -96,12 +96,31 @@ class AverageTraining(Training):
             self._finish(exchange or self._begin(self._weight(), reported))
         self.steps.on_backward(loss)
 
+    def _check_batches_are_known(self) -> None:
+        self._unused.clear()
+        self._passes_without_batch = 0 if self.batches else self._passes_without_batch + 1
+        if self._has_uneven_batch and (self._has_read_ahead or self._passes_without_batch > 1):
+            warn(
+                "the script prefetches or reuses batches, so the workers' last batches of an epoch, which "
+                "differ in size, get the wrong weights",
+                hint="train on each batch before you load the next, or pass drop_last=True to the DataLoader",
+            )
+
     def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
         self.strategy.before_step()
         if closure is not None:
             return lambda: self._run_closure(closure)
         gradients = [p.grad for p in _registry.parameters_of(optimizer) if p.grad is not None]
         is_set_by_hand = optimizer in self._stepped or any(id(g) not in self._averaged for g in gradients)
+        is_edited = gradients and all(
+            id(g) not in self._averaged and _compat.version_of(g) for g in gradients
+        )
+        if is_edited and not self._has_local_gradients and self.strategy.launcher.size > 1:
+            warn(
+                "the script sets its gradients by hand and then edits them before they are averaged, so any "
+                "clipping applies to each worker's own gradient",
+                hint="compute them with backward(), which averages them first",
+            )
         if self._has_local_gradients or is_set_by_hand:
             self._exchange(1 if self._has_local_gradients else self._weight())
         return None
@@ -150,3 +169,19 @@ class AverageTraining(Training):
         )
         self._has_local_gradients = False
         self._stepped.clear()
+
+
+def _check_loss(loss: Any) -> None:
+    """Warns about a loss that is not a mean over the examples."""
+    if _compat.is_summed(loss):
+        warn(
+            'the loss has reduction="sum", but gradients are averaged over the workers, so they are '
+            "smaller than those of the joined batch",
+            hint='use reduction="mean", or multiply the loss by windlass.world_size()',
+        )
+    elif _compat.has_unequal_weights(loss):
+        warn(
+            "the loss has class weights or ignores some targets, so each worker normalizes it by its own "
+            "batch, as under DDP, and the gradient differs from that of the joined batch",
+            hint='to match that, use reduction="sum" and divide by windlass.mean() of the total weight',
+        )

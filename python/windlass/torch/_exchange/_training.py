@@ -11,6 +11,7 @@ from ..._errors import refused, warn
 from ..._strategies import Strategy
 from .. import _registry
 from .._model._replica import TorchReplica
+from .._privacy import Privacy
 from .._steps import Closure, StepTracker
 from ._group import Leader
 from ._manual import ManualUpdateCheck
@@ -34,12 +35,23 @@ class Training:
         # The depth of the step in progress. An optimizer may call another, as Lookahead does.
         self.nested_steps = 0
         self.steps = StepTracker(counts_each_optimizer=True)
+        self.privacy: Privacy | None = None
+        # The loaders whose latest batch has no gradient yet, and whether the script has loaded past one.
+        self._unused: set[object] = set()
+        self._has_read_ahead = False
 
     def on_batch(self, loader: object, batch: Batch) -> None:
         """Called before a loader yields a batch."""
         # PyTorch calls no hook after a step that has raised an exception.
         self.batches[loader], self.nested_steps = batch, 0
         self.steps.on_batch(batch.examples)
+        self._has_read_ahead |= loader in self._unused
+        self._unused.add(loader)
+
+    def on_epoch_end(self, loader: object) -> None:
+        """Called when the script has left a loader, or has reached its end."""
+        self.batches.pop(loader, None)
+        self._unused.discard(loader)
 
     def on_load(self, names: list[str]) -> None:
         """Called when the script has loaded these tensors of the model."""
@@ -50,6 +62,14 @@ class Training:
         """Runs a backward pass, which starts at the tensor or tensors `roots`."""
         self.strategy.prepare()
         self.steps.before_backward()
+        self._unused.clear()
+        link = self.strategy.launcher
+        if self._has_read_ahead and not self.batches and link.is_federated and not link.takes_local_steps:
+            warn(
+                "the script prefetches batches, so each round ends before it has trained on the last of them",
+                hint="train on each batch before you load the next, or set the steps of a round with "
+                "`--sync-every`",
+            )
         run_backward()
         self.steps.on_backward(loss)
         self.strategy.is_in_step = True
@@ -88,11 +108,15 @@ class Training:
     def after_step(self, optimizer: Optimizer) -> None:
         """Called after an optimizer of the model has stepped."""
         if self.steps.on_optimizer_step(optimizer):
-            self.strategy.after_step(self.steps.take_examples(), self.steps.loss)
+            examples, loss = self.steps.take_examples(), self.steps.loss
+            if self.privacy is not None:
+                examples, loss = self.privacy.after_step([optimizer]), None
+            self.strategy.after_step(examples, loss)
         self._count_step(optimizer)
 
     def _count_step(self, optimizer: Optimizer) -> None:
         self.manual_update_check.on_step()
+        self._unused.clear()
         if self.schedule_check is not None and self.strategy.progress.steps > 2:
             check, self.schedule_check = self.schedule_check, None
             check.run(self.replica.state, self.strategy.averages)
@@ -105,6 +129,8 @@ class Training:
         if not self.strategy.is_finished:
             self.manual_update_check.run()
             self.strategy.finish()
+            if self.privacy is not None:
+                self.privacy.restore_accountants()
             if not (self.strategy.progress.steps or self.strategy.averages or self.strategy.is_over):
                 warn(
                     "a worker's training ended without a step, so it has contributed nothing to the model",

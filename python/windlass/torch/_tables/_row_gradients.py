@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from ..._errors import refused
+from ..._errors import refused, warn
 from ..._state._table import Ids, Rows
 from ..._windlass import sum_duplicates
 from .._compat import NO_BACKWARD_PASS, backward_pass_id
@@ -48,6 +48,7 @@ class RowGradients:
         """Prepares for a backward pass."""
         if self._hooked != id(proxy):
             self._hooked = id(proxy)
+            proxy.register_hook(_check_only_looked_up)  # type: ignore[no-untyped-call]
             proxy.register_post_accumulate_grad_hook(self._accumulate)  # type: ignore[no-untyped-call]
         if backward_pass_id() == NO_BACKWARD_PASS:
             self._incoming.clear()
@@ -111,6 +112,16 @@ class RowGradients:
             return parts[0] if parts else _NO_ROWS
         ids, values = map(np.concatenate, zip(*parts, strict=True))
         return Rows(*sum_duplicates(ids, values, self._dim))
+
+
+def _check_only_looked_up(gradient: torch.Tensor) -> None:
+    """Lookups give the proxy the gradient -0.0. A penalty on its zeros adds +0.0, which makes it +0.0."""
+    if not gradient.signbit().all() or gradient.any():
+        warn(
+            "the loss uses the parameter of an embedding table, as a penalty over model.parameters() does, "
+            "which has no effect on the table's rows",
+            hint="pass weight_decay= to the table, or penalize the rows that it returns",
+        )
 
 
 def scaled(rows: Rows, factor: float) -> Rows:

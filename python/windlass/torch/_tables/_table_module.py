@@ -203,7 +203,8 @@ class _Lookup(torch.autograd.Function):
         if module.padding_idx is not None:
             ids, rows = ids[ids != module.padding_idx], rows[ids != module.padding_idx]
         module.gradients.add(ids, rows)
-        return gradient.new_zeros(2), None, None
+        # The sign tells `RowGradients` that only lookups have used the proxy.
+        return gradient.new_full((2,), -0.0), None, None
 
 
 def _count(name: str, value: Any) -> int | None:

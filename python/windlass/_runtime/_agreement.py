@@ -1,0 +1,115 @@
+"""Warns if a worker has another script, other arguments or other data than worker 0.
+
+Worker 0 posts what it has at the coordinator. The others compare that with their own, and post what differs,
+so that worker 0 shows it too. No worker waits for another, so the comparison is repeated a few times.
+"""
+
+import functools
+import json
+import shlex
+import sys
+import zlib
+from pathlib import Path
+from typing import Any
+
+from .._errors import warn
+from .._windlass import RolledBack, RunEnded
+from . import _fingerprint
+from ._launcher import Launcher
+from ._sources import user_modules
+
+# The steps of each training after which the comparison is repeated.
+STEPS = (1, 2, 4, 8)
+# The files among a script's arguments that are compared.
+_CONFIG_SUFFIXES = (".json", ".toml", ".yaml", ".yml")
+# These keep a post within the coordinator's limits.
+_FILES_MAX, _DATASETS_MAX, _TEXT_MAX = 1000, 16, 1000
+_WARNINGS_MAX = 4
+_ARGUMENTS = sys.argv[1:]
+
+_datasets: dict[str, _fingerprint.Fingerprint] = {}
+_frozen: dict[str, str] = {}
+
+
+def record_dataset(key: str, dataset: Any) -> None:
+    """Records a dataset that the workers partition by position. It has the same key on all of them."""
+    if len(_datasets) < _DATASETS_MAX:
+        _datasets[key] = [[len(dataset)], *_fingerprint.of_dataset(dataset)]
+
+
+def record_frozen(key: str, digest: str) -> None:
+    """Records frozen parameters that each worker has to load for itself."""
+    _frozen[key] = digest
+
+
+def compare(link: Launcher) -> None:
+    """Compares what is known so far."""
+    if link.client is None or link.is_private or link.size == 1 or not (link.is_node or _datasets or _frozen):
+        return
+    own = {"datasets": _datasets, "frozen": _frozen} | (_describe_node(link) if link.is_node else {})
+    try:
+        first = link.client.post("agreement", b"" if link.rank else json.dumps(own).encode())[0]
+        found = _differences(link, own, json.loads(first)) if first and link.rank else []
+        posted = link.client.post("disagreement", json.dumps(found).encode() if found else b"")
+    except RolledBack:
+        link.restart()
+    except RunEnded:
+        return  # The next call rejoins, or reports the end.
+    if link.rank == 0:
+        found = [difference for text in posted if text for difference in json.loads(text)]
+    for problem, hint in found[:_WARNINGS_MAX]:
+        warn(problem, hint=hint)
+
+
+def _describe_node(link: Launcher) -> dict[str, Any]:
+    files = {name: Path(path) for path, name in user_modules().items()}
+    paths = (Path(argument.rpartition("=")[2]) for argument in _ARGUMENTS)
+    files |= {path.name: path for path in paths if path.suffix in _CONFIG_SUFFIXES}
+    return {
+        "run": link.directory.name,
+        "arguments": shlex.join(_ARGUMENTS),
+        "files": {name: [path.name, _hash(path)] for name, path in list(files.items())[:_FILES_MAX]},
+    }
+
+
+@functools.cache
+def _hash(path: Path) -> int | None:
+    try:
+        return zlib.crc32(path.read_bytes().replace(b"\r\n", b"\n"))
+    except OSError:
+        return None
+
+
+def _differences(link: Launcher, own: dict[str, Any], first: dict[str, Any]) -> list[tuple[str, str]]:
+    """Returns each problem with its hint."""
+
+    def pairs(kind: str) -> list[tuple[Any, Any]]:
+        others = first.get(kind, {})
+        return [(value, others[key]) for key, value in own.get(kind, {}).items() if key in others]
+
+    found, worker = [], f"worker {link.rank}"
+    files = [
+        name for (name, ours), (_, theirs) in pairs("files") if None not in (ours, theirs) and ours != theirs
+    ]
+    if files:
+        problem = f"the copy of {', '.join(files)[:_TEXT_MAX]} on {worker} differs from that on worker 0"
+        found.append((problem, "copy the same files to every node, and start a new run"))
+    command_hint = "unless that is intended, stop the run, and start the same command on every node"
+    if own.get("run") != first.get("run"):
+        problem = f"{worker} was started for the run {own.get('run')}, but has joined {first.get('run')}"
+        found.append((problem, command_hint))
+    if own.get("arguments") != first.get("arguments") and link.partition != "own":
+        ours, theirs = (str(node.get("arguments"))[:_TEXT_MAX] for node in (own, first))
+        found.append(
+            (f"the script has the arguments `{ours}` on {worker}, but `{theirs}` on worker 0", command_hint)
+        )
+    if not all(_fingerprint.are_equal(*pair) for pair in pairs("datasets")):
+        problem = (
+            f"the data of {worker} differs from that of worker 0, or is in another order, so their "
+            "partitions overlap and miss examples"
+        )
+        found.append((problem, "sort lists of files, seed any split, and partition only common data"))
+    if any(ours != theirs for ours, theirs in pairs("frozen")):
+        problem = f"the frozen parameters of {worker} differ from those of worker 0, and are not synchronized"
+        found.append((problem, "load them on every worker"))
+    return found

@@ -1,0 +1,126 @@
+"""Summarizes a dataset or a batch in a few numbers, which show whether two workers have the same examples.
+
+It reads only the arrays and lists that an object holds. Loading an example could open files that the
+processes of a DataLoader must open for themselves, or apply a random augmentation.
+"""
+
+import itertools
+import math
+import numbers
+import os
+import zlib
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import numpy as np
+
+from .._state._objects import is_instance
+
+# For each column, one number per sampled row.
+Fingerprint = list[list[float]]
+_Text = str | bytes | os.PathLike
+
+_COLUMNS_MAX, _ROWS_MAX, _ELEMENTS_MAX, _DEPTH_MAX = 16, 32, 1024, 6
+# Preprocessing may round differently on another CPU.
+_TOLERANCE = 1e-4
+
+
+def of_dataset(dataset: Any) -> Fingerprint:
+    """Summarizes the columns of a dataset that have an entry for each example, such as its file names."""
+    return _summarize(_dataset_columns(dataset, len(dataset), _DEPTH_MAX))
+
+
+def of_batch(batch: Any) -> Fingerprint:
+    """Summarizes each tensor of a batch."""
+    return _summarize(_batch_columns(batch, 2 * _DEPTH_MAX))
+
+
+def fields_of(value: Any) -> list[Any]:
+    """Returns the first items of a container, or whatever pickle would save of another object."""
+    if isinstance(value, Mapping | list | tuple):
+        return _parts(value)
+    try:
+        return list(value.__reduce_ex__(4)[1:3])
+    except Exception:
+        return []
+
+
+def are_close(first: list[float], second: list[float]) -> bool:
+    """Whether two columns of fingerprints are the same."""
+    pairs = zip(first, second, strict=False)
+    return len(first) == len(second) and all(math.isclose(*pair, rel_tol=_TOLERANCE) for pair in pairs)
+
+
+def are_equal(first: Fingerprint, second: Fingerprint) -> bool:
+    """Whether two fingerprints are the same."""
+    return len(first) == len(second) and all(map(are_close, first, second))
+
+
+def _is_array(value: Any) -> bool:
+    is_tensor = is_instance(value, "torch", "Tensor") and not (value.is_sparse or value.is_nested)
+    return is_tensor or isinstance(value, np.ndarray) or is_instance(value, "jax", "Array")
+
+
+def _is_table(value: Any) -> bool:
+    return is_instance(value, "pandas", "DataFrame", "Series")
+
+
+def _parts(value: Any) -> list[Any]:
+    if isinstance(value, Mapping):
+        return list(itertools.islice(value.values(), 4 * _COLUMNS_MAX))
+    if isinstance(value, list | tuple):
+        return list(value[: 4 * _COLUMNS_MAX])
+    return list(getattr(value, "__dict__", {}).values()) if hasattr(value, "__getitem__") else []
+
+
+def _dataset_columns(value: Any, length: int, depth: int) -> Iterator[Any]:
+    is_sequence = (
+        isinstance(value, list | tuple | range) or _is_table(value) or _is_array(value) and value.ndim
+    )
+    if is_sequence and len(value) == length:
+        yield value
+    elif depth and not (_is_array(value) or _is_table(value)):
+        # A subset or a concatenation holds datasets of other lengths.
+        if is_instance(value, "torch.utils.data", "Dataset") and hasattr(value, "__len__"):
+            length = len(value)
+        for part in _parts(value):
+            yield from _dataset_columns(part, length, depth - 1)
+
+
+def _batch_columns(value: Any, depth: int) -> Iterator[Any]:
+    if isinstance(value, _Text | numbers.Real) or _is_array(value) and not value.ndim:
+        yield [value]
+    elif _is_array(value) or _is_table(value):
+        yield value
+    elif isinstance(value, list | tuple) and value and all(isinstance(item, _Text) for item in value):
+        yield value
+    elif depth:
+        for part in fields_of(value):
+            yield from _batch_columns(part, depth - 1)
+
+
+def _summarize(columns: Iterator[Any]) -> Fingerprint:
+    def sample(column: Any) -> list[float]:
+        rows = np.linspace(0, len(column) - 1, min(len(column), _ROWS_MAX)).astype(int).tolist()
+        return [_number(column.iloc[[row]].to_numpy() if _is_table(column) else column[row]) for row in rows]
+
+    return [sample(column) for column in itertools.islice(columns, _COLUMNS_MAX)]
+
+
+def _number(value: Any, depth: int = _DEPTH_MAX) -> float:
+    """Returns a number that is unlikely to be the same for another example."""
+    if isinstance(value, bytes):
+        return zlib.crc32(value) % 9973
+    if isinstance(value, _Text):
+        # The data may be in another directory on each node.
+        return zlib.crc32(os.path.basename(str(value)).encode(errors="replace")) % 9973
+    if isinstance(value, numbers.Real | np.bool_) or _is_array(value):
+        if is_instance(value, "torch", "Tensor"):
+            value = value.detach().reshape(-1)[:_ELEMENTS_MAX].cpu().cdouble().resolve_conj()
+        elements = np.asarray(value).reshape(-1)[:_ELEMENTS_MAX]
+        if elements.dtype.kind in "biufc":
+            magnitudes = np.nan_to_num(np.abs(elements).astype(np.float64), posinf=1)
+            return float(magnitudes @ np.linspace(1, 2, len(magnitudes)))
+        value = elements.tolist()
+    parts = _parts(value) if depth else []
+    return float(sum((1 + index / len(parts)) * _number(part, depth - 1) for index, part in enumerate(parts)))

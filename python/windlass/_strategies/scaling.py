@@ -1,0 +1,55 @@
+"""Replaces the statistics of the organizer's sample, in a study's initial model, with those of the sites."""
+
+import numpy as np
+
+from .._errors import note, warn
+from .._state._replica import Named, Replica
+
+# How PyTorch, Keras and Flax name the statistics that training itself estimates.
+_RUNNING = ("running_", "moving_", "batch_stats", "['mean']", "['var']")
+# The variables of a Normalization layer of Keras.
+_MEAN, _VARIANCE = "/mean", "/variance"
+
+
+class SiteScaling:
+    """The buffers that a site's script has computed before it joins, such as the means of its features.
+
+    The site keeps them in the first round, so that the server averages them like any other update.
+    """
+
+    def __init__(self, replica: Replica, statistics: list[str], is_compressed: bool) -> None:
+        self._replica, self._is_compressed = replica, is_compressed
+        arrays = replica.read([name for name in statistics if not any(part in name for part in _RUNNING)])
+        # Zeros and ones are what a buffer holds until it is computed.
+        self._own = {name: a.copy() for name, a in arrays.items() if a.any() and not (a == 1).all()}
+
+    def after_pull(self, step: int) -> None:
+        """Makes this site's statistics a part of its next update, during the first two rounds."""
+        pulled = self._replica.read(self._own) if step < 2 else {}
+        if step == 0:
+            self._keep_own(
+                {name: own for name, own in self._own.items() if not np.array_equal(own, pulled[name])}
+            )
+        elif step == 1 and not self._is_compressed:
+            self._replica.write(self._variances_around(pulled))
+
+    def _keep_own(self, differing: Named) -> None:
+        if not differing:
+            return
+        problem = f"this site has other values for {next(iter(differing))} than the study's initial model"
+        if self._is_compressed:
+            warn(
+                f"{problem}, and uses those of the organizer's sample, because a codec would round them",
+                hint="run `windlass describe` with realistic statistics, or do not compress",
+            )
+        else:
+            note(f"{problem}, so the first round averages those of the sites")
+            self._replica.write(differing)
+
+    def _variances_around(self, pulled: Named) -> Named:
+        """The mean of these over all sites is the variance of their pooled data."""
+        variances = {}
+        for name in (name for name in self._own if name.endswith(_VARIANCE)):
+            if (mean := name.removesuffix(_VARIANCE) + _MEAN) in self._own:
+                variances[name] = self._own[name] + (self._own[mean] - pulled[mean]) ** 2
+        return variances

@@ -1,0 +1,120 @@
+"""An epoch over a stream trains on every example, however the script has split or shuffled it."""
+
+import dataclasses
+from pathlib import Path
+
+import pytest
+from workspace import requires
+
+pytestmark = requires("torch")
+
+SCRIPT = """
+import json, numpy as np, torch, windlass.torch
+from torch.utils.data import DataLoader, IterableDataset
+rank = windlass.rank()
+
+class Stream(IterableDataset):
+    def __init__(self, read):
+        self.read = read
+    def __iter__(self):
+        return iter(self.read())
+
+{setup}
+seen = []
+for dataset in [{datasets}]:
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.001)
+    loader = windlass.torch.join(model, optimizer, DataLoader(dataset, 4))
+    for _ in windlass.epochs(2):
+        seen.append([])
+        for batch in loader:
+            model(batch["id"].sqrt()[:, None]).mean().backward()
+            optimizer.step()
+            seen[-1] += batch["id"].tolist()
+    windlass.torch.finish(model)
+json.dump(seen, open(f"seen-{{rank}}.json", "w"))
+"""
+ALL = list(range(48))
+
+
+def train(workspace, datasets, flags="", setup=""):
+    """Returns the examples of both workers in each epoch, and the warnings."""
+    done = workspace.train(SCRIPT.format(setup=setup, datasets=datasets), f"--workers 2 --servers 1 {flags}")
+    epochs = zip(workspace.json("seen-0.json"), workspace.json("seen-1.json"), strict=True)
+    return [sorted(first + second) for first, second in epochs], done.stderr
+
+
+@pytest.mark.parametrize("flags", ["", "--mode async", "--mode fedavg"])
+def test_a_stream_that_the_script_has_split_is_not_split_again(workspace, flags):
+    epochs, errors = train(workspace, "Stream(lambda: ({'id': i} for i in range(rank, 48, 2)))", flags)
+    assert epochs == [ALL] * 2 and "read different streams" in errors
+
+
+def test_a_stream_with_its_own_unseeded_shuffle_loses_nothing(workspace):
+    epochs, errors = train(
+        workspace, "Stream(lambda: ({'id': i} for i in np.random.default_rng().permutation(48)))"
+    )
+    assert epochs == [sorted(ALL * 2)] * 2 and "read different streams" in errors
+
+
+@pytest.mark.parametrize("flags", ["", "--mode async"])
+def test_a_common_stream_is_partitioned_without_a_warning(workspace, flags):
+    epochs, errors = train(workspace, "Stream(lambda: ({'id': i} for i in np.random.permutation(48)))", flags)
+    assert epochs == [ALL] * 2 and "warning" not in errors
+
+
+def test_unseeded_augmentations_do_not_prevent_partitioning(workspace):
+    examples = "({'id': i, 'x': np.random.default_rng().random(3)} for i in range(48))"
+    epochs, errors = train(workspace, f"Stream(lambda: {examples})")
+    assert epochs == [ALL] * 2 and "equal only in part" in errors
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("flags", ["", pytest.param("--mode fedavg", marks=pytest.mark.slow)])
+def test_streams_that_only_begin_alike_are_noticed(workspace, flags):
+    examples = "({'id': i} for i in [*range(8), *range(8 + rank, 48, 2)])"
+    epochs, errors = train(workspace, f"Stream(lambda: {examples})", flags)
+    assert set(epochs[1]) == set(ALL) and "begin alike but then differ" in errors
+
+
+@dataclasses.dataclass(slots=True)
+class Holder:
+    content: object
+
+
+def kinds_of_batches(ids):
+    import torch
+
+    tensor, names = torch.tensor(ids), [str(number) for number in ids]
+    others = [list(map(kind, names)) for kind in (str, str.encode, Path, Holder)]
+    return [
+        tensor,
+        tensor.to_sparse(),
+        Holder(tensor),
+        Holder({"x": tensor}),
+        (tuple(names), tensor),
+        *others,
+    ]
+
+
+def test_batches_of_any_type_are_told_apart_and_counted():
+    from windlass._runtime._fingerprint import are_equal, of_batch
+    from windlass.torch._steps import examples_in
+
+    for batch, same, other in zip(*map(kinds_of_batches, [[1, 2, 3], [1, 2, 3], [1, 2, 4]]), strict=True):
+        assert are_equal(of_batch(batch), of_batch(same)), batch
+        assert not are_equal(of_batch(batch), of_batch(other)), batch
+        assert examples_in(batch, 4) == 3, batch
+
+
+@pytest.mark.ci
+@requires("datasets")
+@pytest.mark.parametrize("flags", ["", pytest.param("--mode async", marks=pytest.mark.slow)])
+def test_the_streams_of_hugging_face_yield_each_example_once(workspace, flags):
+    setup = (
+        "import datasets\nfrom datasets.distributed import split_dataset_by_node as split\n"
+        "stream = datasets.Dataset.from_dict({'id': range(48)}).to_iterable_dataset(num_shards=4)"
+    )
+    datasets = "stream.shuffle(), split(stream, rank, 2), split(stream.shuffle(), rank, 2)"
+    epochs, errors = train(workspace, datasets, flags, setup)
+    assert epochs == [ALL] * 6 and "warning" not in errors

@@ -1,0 +1,89 @@
+"""A study scales its features by the data of its sites, whatever the organizer's sample holds."""
+
+import tomllib
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+from studies import finish
+from workspace import requires
+
+
+@pytest.mark.parametrize("placeholder", [0, 1, 200])
+@pytest.mark.parametrize("command", ["serve", "plan"])
+def test_a_sample_that_looks_like_pixels_is_standardized_all_the_same(study, placeholder, command):
+    header = ",".join(f"x{column}" for column in range(64))
+    rows = [f"{f'{placeholder},' * 64}{label}" for label in "ababab"]
+    (study.workspace.path / "sample.csv").write_text("\n".join([f"{header},label", *rows]))
+    flags = "--model mlp:64-2 --data sample.csv --classes a,b --rounds 1"
+    if command == "serve":
+        study.serve(f"{flags} --sites 1")
+        text = (study.path / "plan.toml").read_text()
+    else:
+        text = study.workspace.run("windlass", *f"plan --mode fedavg --partition own {flags}".split()).stdout
+    assert tomllib.loads(text)["data"]["schema"]["to_be_pooled"]
+
+
+DATA = """
+import sys, numpy as np
+def data(site):
+    rng = np.random.default_rng(site)
+    return rng.normal([1000 * site, 5], [10, 1 + site], (100 * site + 50, 2)).astype("float32")
+x = data(int(sys.argv[-1])) if __name__ == "__main__" else None
+"""
+TORCH = """
+import torch, windlass.torch
+model, x = torch.nn.Linear(2, 1), torch.tensor(x)
+model.register_buffer("center", x.mean(0))
+optimizer = torch.optim.SGD(model.parameters(), 0.0)
+loader = windlass.torch.join(model, optimizer, torch.utils.data.DataLoader(x, 50))
+for _ in windlass.epochs(3):
+    for batch in loader:
+        model(batch - model.center).mean().backward()
+        optimizer.step()
+windlass.mean(1)
+"""
+KERAS = """
+import keras, windlass.keras
+scale = keras.layers.Normalization(name="scale")
+scale.adapt(x)
+model = keras.Sequential([keras.Input((2,)), scale, keras.layers.Dense(2, kernel_initializer="identity")])
+model.compile(keras.optimizers.SGD(0.0), "mse")
+history = model.fit(x, 0 * x, batch_size=50, epochs=3, verbose=0, callbacks=[windlass.keras.Share()]).history
+np.save(f"loss-{sys.argv[1]}.npy", history["loss"][-1])
+"""
+
+
+def run_study(study, source, env=None):
+    """Returns the data of the two sites, the final model, and the first site's output."""
+    command = study.workspace.write(DATA + source)
+    study.serve(f"{study.describe(*command, 0)} --sites 2 --rounds 3 --quorum 2")
+    study.invite("s1", "s2")
+    sites = [study.join(f"s{site}", "--", *command, site, env=env) for site in (1, 2)]
+    finish(*sites, study.server)
+    exec(DATA, script := {"__name__": "data"})
+    return (
+        [script["data"](site) for site in (1, 2)],
+        load_file(study.path / "model.safetensors"),
+        sites[0].output,
+    )
+
+
+@requires("torch")
+def test_the_buffers_that_sites_compute_are_averaged_and_mean_warns(study):
+    data, model, output = run_study(study, TORCH)
+    np.testing.assert_allclose(model["center"], np.concatenate(data).mean(0), rtol=1e-4)
+    assert "windlass.mean() returns this site's own value" in output
+
+
+@pytest.mark.ci
+@requires("keras", "jax")
+def test_keras_normalizes_with_the_statistics_of_the_pooled_data(study):
+    data, model, output = run_study(study, KERAS, env={"KERAS_BACKEND": "jax"})
+    pooled = np.concatenate(data).astype(np.float64)
+    found = {name.rpartition("/")[2]: tensor for name, tensor in model.items() if "scale/" in name}
+    np.testing.assert_allclose([found["mean"], found["variance"]], [pooled.mean(0), pooled.var(0)], rtol=1e-4)
+    # The compiled step of the last round has used them too.
+    expected = np.square((data[0] - pooled.mean(0)) / pooled.std(0)).mean()
+    assert np.load(study.workspace.path / "loss-1.npy") == pytest.approx(expected, rel=1e-3)
+    assert "warning" not in output

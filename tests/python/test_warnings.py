@@ -1,0 +1,183 @@
+"""What changes a model in a way that the script did not ask for gets a warning."""
+
+import pytest
+import ranks
+from workspace import requires
+
+TORCH = """
+import itertools, torch, windlass.torch
+from torch import nn
+from torch.utils.data import DataLoader
+model = nn.Sequential(nn.Linear(2, 2).requires_grad_(False), nn.Linear(2, 3))
+optimizer = torch.optim.SGD(model[1].parameters(), lr=0.1)
+loader = DataLoader(torch.randn(21, 2), batch_size=4)
+loss_of = lambda x: model(x).square().mean()
+def join(**options):
+    return windlass.torch.join(model, optimizer, loader, **options)
+def train(batches):
+    for x in batches:
+        optimizer.zero_grad()
+        loss_of(x).backward()
+        optimizer.step()
+def prefetched(batches):
+    return (batch for batch, _ in itertools.pairwise(itertools.chain(batches, [None])))
+{body}
+"""
+MANUAL = """
+for x in join():
+    weight, bias = model[1].parameters()
+    weight.grad, bias.grad = torch.autograd.grad(loss_of(x), [weight, bias])
+    {edit}
+    optimizer.step()
+"""
+CROSS_ENTROPY = "loss_of = lambda x: nn.functional.cross_entropy(model(x), torch.arange(len(x)) % 3, {})"
+EXTRA_STATE = """
+class Counter(nn.Identity):
+    get_extra_state, set_extra_state = lambda self: 1, lambda self, state: None
+model.append(Counter())
+"""
+TIME_FIRST = """
+class Stream(torch.utils.data.IterableDataset):
+    __iter__ = lambda self: iter(torch.ones(16, 9, 2).cumsum(0))
+loader = DataLoader(Stream(), 4, collate_fn=nn.utils.rnn.pad_sequence)
+"""
+TORCH_CASES = {
+    "plain": ("train(join())", "", None),
+    "prefetching": ("train(prefetched(join()))", "", "get the wrong weights"),
+    "prefetching equal batches": (
+        "loader = DataLoader(torch.randn(16, 2), 4); train(prefetched(join()))",
+        "",
+        None,
+    ),
+    "prefetching in fedavg": (
+        "batches = join()\nfor _ in windlass.epochs(1): train(prefetched(batches))",
+        "--mode fedavg",
+        "each round ends before",
+    ),
+    "cycling": ("train(itertools.islice(itertools.cycle(join()), 9))", "", "get the wrong weights"),
+    "manual gradients": (MANUAL.format(edit=""), "", None),
+    "clipped manual gradients": (
+        MANUAL.format(edit="nn.utils.clip_grad_norm_(model.parameters(), 1)"),
+        "",
+        "clipping applies to each worker's own",
+    ),
+    "cross-entropy": (CROSS_ENTROPY.format("") + "\ntrain(join())", "", None),
+    "class weights": (CROSS_ENTROPY.format("torch.rand(3)") + "\ntrain(join())", "", "has class weights"),
+    "padding": (CROSS_ENTROPY.format("ignore_index=0") + "\ntrain(join())", "", "ignores some targets"),
+    "extra state": (EXTRA_STATE + "train(join())", "", "extra state of Counter"),
+    "time-first stream": (TIME_FIRST + "train(join())", "", "more rows than the batch size of 4"),
+    "frozen and weight decay": ("train(join())", "--mode fedavg --weight-decay 0.1", "shrinks the frozen"),
+    "frozen on one worker": (
+        "batches = join(); model[0].weight.data.add_(windlass.rank()); train(batches)",
+        "--mode async",
+        "frozen parameters of worker 1 differ",
+    ),
+    "unseeded split": (
+        "import numpy as np\nrows = np.random.default_rng().permutation(20).tolist()\n"
+        "loader = DataLoader(torch.utils.data.Subset(loader.dataset, rows), 2); train(join())",
+        "--mode async",
+        "is in another order",
+    ),
+    "loading in async": (
+        "batches = join(); train(batches); model.load_state_dict(model.state_dict()); train(batches)",
+        "--mode async",
+        "overwrite whatever faster workers",
+    ),
+}
+
+
+def check(errors, warning):
+    assert warning in errors if warning else "warning" not in errors
+
+
+@requires("torch")
+@pytest.mark.parametrize("case", TORCH_CASES)
+def test_pytorch(workspace, case):
+    body, flags, warning = TORCH_CASES[case]
+    check(workspace.train(TORCH.format(body=body), f"--workers 2 --servers 1 {flags}").stderr, warning)
+
+
+@requires("torch")
+def test_a_script_that_cannot_see_the_final_model_is_told_where_it_is(workspace):
+    done = workspace.train(TORCH.format(body="train(join())"), "--workers 2 --servers 1 --sync-every 50")
+    assert "the final model is model.safetensors" in done.stderr
+
+
+@requires("torch")
+def test_a_torchrun_script_without_the_module_gets_a_hint(workspace):
+    done = workspace.train(
+        "import torch\ntorch.distributed.init_process_group('gloo')", "--workers 1", code=5
+    )
+    assert "hint: start a script that is written for torchrun with `python -m windlass" in done.stderr
+
+
+@requires("torch")
+def test_ranks_that_list_their_data_in_different_orders(workspace):
+    source = """
+    dist.init_process_group("gloo")
+    model = DDP(nn.Linear(1, 1))
+    optimizer, data = torch.optim.SGD(model.parameters(), 0.1), torch.arange(20.0).roll(rank)[:, None] / 20
+    for x in torch.utils.data.DataLoader(data, 2, sampler=torch.utils.data.DistributedSampler(data)):
+        model(x).mean().backward()
+        optimizer.step()
+    """
+    assert "is in another order" in ranks.train(workspace, source, "--workers 2 --sync-every 2").stderr
+
+
+ARRAYS = """
+import numpy as np, windlass
+run = windlass.join({{"w": np.full(200, windlass.rank(), np.float32)}}, examples=8)
+{start}
+for _ in windlass.epochs(4):
+    run.share([np.zeros(200, np.float32)], examples=1)
+run.finish()
+"""
+
+
+@pytest.mark.parametrize(
+    ("start", "flags", "warning"),
+    [
+        ("run.arrays()", "", None),
+        ("", "--mode async", "that step is discarded"),
+        ("run.arrays()", "--evaluate-every 9", "counts examples, and the run has only 8 examples"),
+        ("run.arrays()", "--mode fedavg --evaluate-every 9", "counts rounds, and the run has only 1 round,"),
+    ],
+)
+def test_arrays(workspace, start, flags, warning):
+    check(workspace.train(ARRAYS.format(start=start), f"--workers 2 --servers 1 {flags}").stderr, warning)
+
+
+@pytest.mark.parametrize(
+    ("flags", "warning"),
+    [
+        ("--workers 3", None),
+        ("--clients 100", None),
+        ("--clients 10", "selects one of the 10 clients"),
+        ("--clients 10 --fraction 0.1", None),
+        ("--evaluate-every 5000", "`--evaluate-every 5000` counts rounds, and the run has only 20 rounds"),
+    ],
+)
+def test_built_in_fedavg(workspace, flags, warning):
+    command = f"windlass plan --model softmax --mode fedavg --rounds 20 {flags}"
+    check(workspace.run(*command.split()).stderr, warning)
+
+
+KERAS = """
+import keras, numpy as np, windlass.keras
+x, y = windlass.shard(*np.random.default_rng(0).normal(size=(2, 40, 3)).astype("float32"))
+scale = keras.layers.Normalization()
+scale.adapt(x)
+model = keras.Sequential([keras.Input((3,)), scale, keras.layers.Dense(3)])
+model.compile("sgd", keras.losses.MeanSquaredError(reduction="sum"))
+model.fit(x, y, batch_size=10, verbose=0, callbacks=[windlass.keras.Share()])
+"""
+
+
+@pytest.mark.ci
+@requires("keras", "torch")
+def test_keras(workspace):
+    errors = workspace.train(KERAS, "--workers 2 --servers 1").stderr
+    assert (
+        "adapted a Normalization layer to different data" in errors
+        and "not a mean over the examples" in errors
+    )
