@@ -70,10 +70,10 @@ def test_unseeded_augmentations_do_not_prevent_partitioning(workspace):
 
 
 @pytest.mark.ci
+@pytest.mark.parametrize("ids", ["[*range(8), *range(8 + rank, 48, 2)]", "range(40 if rank else 48)"])
 @pytest.mark.parametrize("flags", ["", pytest.param("--mode fedavg", marks=pytest.mark.slow)])
-def test_streams_that_only_begin_alike_are_noticed(workspace, flags):
-    examples = "({'id': i} for i in [*range(8), *range(8 + rank, 48, 2)])"
-    epochs, errors = train(workspace, f"Stream(lambda: {examples})", flags)
+def test_streams_that_only_begin_alike_are_noticed(workspace, ids, flags):
+    epochs, errors = train(workspace, f"Stream(lambda: ({{'id': i}} for i in {ids}))", flags)
     assert set(epochs[1]) == set(ALL) and "begin alike but then differ" in errors
 
 
@@ -87,6 +87,7 @@ def kinds_of_batches(ids):
 
     tensor, names = torch.tensor(ids), [str(number) for number in ids]
     others = [list(map(kind, names)) for kind in (str, str.encode, Path, Holder)]
+    others += [tensor + 10**9, tensor.double() + 10**9, [number + 10**9 for number in ids]]
     return [
         tensor,
         tensor.to_sparse(),

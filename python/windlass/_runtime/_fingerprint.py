@@ -27,12 +27,12 @@ _TOLERANCE = 1e-4
 
 def of_dataset(dataset: Any) -> Fingerprint:
     """Summarizes the columns of a dataset that have an entry for each example, such as its file names."""
-    return _summarize(_dataset_columns(dataset, len(dataset), _DEPTH_MAX))
+    return _summarize(_dataset_columns(dataset, len(dataset), _DEPTH_MAX), is_exact=False)
 
 
 def of_batch(batch: Any) -> Fingerprint:
-    """Summarizes each tensor of a batch."""
-    return _summarize(_batch_columns(batch, 2 * _DEPTH_MAX))
+    """Summarizes each tensor of a batch, with no tolerance for rounding."""
+    return _summarize(_batch_columns(batch, 2 * _DEPTH_MAX), is_exact=True)
 
 
 def fields_of(value: Any) -> list[Any]:
@@ -99,15 +99,16 @@ def _batch_columns(value: Any, depth: int) -> Iterator[Any]:
             yield from _batch_columns(part, depth - 1)
 
 
-def _summarize(columns: Iterator[Any]) -> Fingerprint:
+def _summarize(columns: Iterator[Any], is_exact: bool) -> Fingerprint:
     def sample(column: Any) -> list[float]:
         rows = np.linspace(0, len(column) - 1, min(len(column), _ROWS_MAX)).astype(int).tolist()
-        return [_number(column.iloc[[row]].to_numpy() if _is_table(column) else column[row]) for row in rows]
+        values = (column.iloc[[row]].to_numpy() if _is_table(column) else column[row] for row in rows)
+        return [_number(value, is_exact) for value in values]
 
     return [sample(column) for column in itertools.islice(columns, _COLUMNS_MAX)]
 
 
-def _number(value: Any, depth: int = _DEPTH_MAX) -> float:
+def _number(value: Any, is_exact: bool, depth: int = _DEPTH_MAX) -> float:
     """Returns a number that is unlikely to be the same for another example."""
     if isinstance(value, bytes):
         return zlib.crc32(value) % 9973
@@ -116,11 +117,17 @@ def _number(value: Any, depth: int = _DEPTH_MAX) -> float:
         return zlib.crc32(os.path.basename(str(value)).encode(errors="replace")) % 9973
     if isinstance(value, numbers.Real | np.bool_) or _is_array(value):
         if is_instance(value, "torch", "Tensor"):
-            value = value.detach().reshape(-1)[:_ELEMENTS_MAX].cpu().cdouble().resolve_conj()
+            value = value.detach().reshape(-1)[:_ELEMENTS_MAX].cpu()
+            value = value.cdouble().resolve_conj() if value.is_floating_point() else value.resolve_conj()
         elements = np.asarray(value).reshape(-1)[:_ELEMENTS_MAX]
-        if elements.dtype.kind in "biufc":
-            magnitudes = np.nan_to_num(np.abs(elements).astype(np.float64), posinf=1)
+        if elements.dtype.kind in ("biufcmMSUV" if is_exact else "biu"):
+            return _number(elements.tobytes(), is_exact)
+        if elements.dtype.kind in "fc":
+            # Without the logarithm, one large feature, such as a timestamp, would hide the others.
+            magnitudes = np.nan_to_num(np.log1p(np.abs(elements).astype(np.float64)), posinf=1)
             return float(magnitudes @ np.linspace(1, 2, len(magnitudes)))
         value = elements.tolist()
     parts = _parts(value) if depth else []
-    return float(sum((1 + index / len(parts)) * _number(part, depth - 1) for index, part in enumerate(parts)))
+    found = [_number(part, is_exact, depth - 1) for part in parts]
+    total = float(np.dot(found, np.linspace(1, 2, len(found))))
+    return _number(total, is_exact) if is_exact else total

@@ -25,8 +25,8 @@ from .._exchange import _group
 # How long a worker waits for the first batches of the others, in the modes where it otherwise would not.
 _WAIT_SECONDS = 30
 _HINT = "if the script has split the stream, pass partition=False to join(); otherwise, seed its shuffles"
-# The number of later batches that a worker keeps posted, and the rows of each fingerprint that it posts.
-_SAMPLES_MAX, _SAMPLED_ROWS = 32, slice(None, None, 4)
+# The number of later batches whose fingerprints a worker keeps posted.
+_SAMPLES_MAX = 32
 
 _numbers = itertools.count()
 
@@ -40,6 +40,8 @@ class Stream:
         self._is_common: bool | None = None
         # The key and the fingerprint of the first batch that this worker has posted.
         self._posted: tuple[str, Fingerprint] | None = None
+        # Whether the first batches were equal in every part, so that later ones can be expected to be too.
+        self._is_identical = False
         # The fingerprints of later batches, by epoch and position.
         self._samples: dict[str, Fingerprint] = {}
 
@@ -61,7 +63,9 @@ class Stream:
                 if strategy is not None and not _group.has_peers():
                     if position == 0:
                         self._compare_first(group[:1], strategy, epoch)
-                    elif self._is_common and (position.bit_count() == 1 or len(group) < world_size()):
+                    if len(group) < world_size():
+                        self._compare_later([position, len(group), *group[:1]], strategy, f"{epoch}:end")
+                    elif position.bit_count() == 1:
                         self._compare_later(group[:1], strategy, f"{epoch}:{position}")
                 yield from group if self._is_common is False else group[rank() : rank() + 1]
 
@@ -76,7 +80,7 @@ class Stream:
         if isinstance(strategy, Average):
             found = strategy.peers.gather((own, self._is_common), "comparing streams").values()
             firsts, earlier = zip(*found, strict=True)
-            self._is_common = False not in earlier and _are_alike(list(firsts))
+            self._is_common = False not in earlier and self._begin_alike(list(firsts))
         elif self._is_common is None:
             self._is_common = self._compare_without_collectives(own, strategy, epoch)
         if self._is_common is False:
@@ -84,10 +88,17 @@ class Stream:
                 "the workers read different streams of batches, so each trains on all of its own", hint=_HINT
             )
 
+    def _begin_alike(self, batches: list[Fingerprint]) -> bool:
+        self._is_identical = all(batch == batches[0] for batch in batches)
+        return _are_alike(batches)
+
     def _compare_later(self, batches: list[Any], strategy: Strategy, place: str) -> None:
         """The worker that gets to a batch last notices a difference, and the others at their next post."""
-        own = [column[_SAMPLED_ROWS] for column in _fingerprint.of_batch(batches)]
-        self._samples = dict([*self._samples.items(), (place, own)][-_SAMPLES_MAX:])
+        if not (self._is_common and self._is_identical):
+            return
+        self._samples = dict(
+            [*self._samples.items(), (place, _fingerprint.of_batch(batches))][-_SAMPLES_MAX:]
+        )
         key, board = f"later batches of stream {self._number}", Board(strategy.connection)
         try:
             posted = [json.loads(text) for text in board.exchange(key, json.dumps(self._samples).encode(), 0)]
@@ -122,8 +133,9 @@ class Stream:
             f"first batch of stream {self._number} in epoch {epoch}",
             own,
         )
-        posted = board.exchange(key, json.dumps(own).encode(), _WAIT_SECONDS if waits else 0)
-        return None if len(posted) < 2 else self._save(strategy, _are_alike(list(map(json.loads, posted))))
+        texts = board.exchange(key, json.dumps(own).encode(), _WAIT_SECONDS if waits else 0)
+        posted = [json.loads(text) for text in texts]
+        return None if len(posted) < 2 else self._save(strategy, self._begin_alike(posted))
 
 
 def _are_alike(batches: list[Fingerprint]) -> bool:
