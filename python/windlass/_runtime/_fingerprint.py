@@ -18,7 +18,7 @@ from .._state._objects import is_instance
 
 # For each column, one number per sampled row.
 Fingerprint = list[list[float]]
-_Text = str | bytes | os.PathLike
+_TEXT = (str, bytes, os.PathLike)
 
 _COLUMNS_MAX, _ROWS_MAX, _ELEMENTS_MAX, _DEPTH_MAX = 16, 32, 1024, 6
 # Preprocessing may round differently on another CPU.
@@ -88,11 +88,11 @@ def _dataset_columns(value: Any, length: int, depth: int) -> Iterator[Any]:
 
 
 def _batch_columns(value: Any, depth: int) -> Iterator[Any]:
-    if isinstance(value, _Text | numbers.Real) or _is_array(value) and not value.ndim:
+    if isinstance(value, (*_TEXT, numbers.Real)) or _is_array(value) and not value.ndim:
         yield [value]
     elif _is_array(value) or _is_table(value):
         yield value
-    elif isinstance(value, list | tuple) and value and all(isinstance(item, _Text) for item in value):
+    elif isinstance(value, list | tuple) and value and all(isinstance(item, _TEXT) for item in value):
         yield value
     elif depth:
         for part in fields_of(value):
@@ -112,7 +112,7 @@ def _number(value: Any, is_exact: bool, depth: int = _DEPTH_MAX) -> float:
     """Returns a number that is unlikely to be the same for another example."""
     if isinstance(value, bytes):
         return zlib.crc32(value) % 9973
-    if isinstance(value, _Text):
+    if isinstance(value, _TEXT):
         # The data may be in another directory on each node.
         return zlib.crc32(os.path.basename(str(value)).encode(errors="replace")) % 9973
     if isinstance(value, numbers.Real | np.bool_) or _is_array(value):

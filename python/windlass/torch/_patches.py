@@ -101,7 +101,12 @@ def after_import(name: str, callback: Callable[[ModuleType], None]) -> None:
             spec: Any = importlib.util.find_spec(name)
             if spec is not None:
                 execute = spec.loader.exec_module
-                spec.loader.exec_module = lambda module: (execute(module), callback(module))
+
+                def execute_and_call_back(module: ModuleType) -> None:
+                    execute(module)
+                    callback(module)
+
+                spec.loader.exec_module = execute_and_call_back
             return spec
 
     sys.meta_path.insert(0, Finder())

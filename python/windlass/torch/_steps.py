@@ -140,9 +140,11 @@ def examples_in(batch: Any, batch_size: int | None = None) -> int:
 
 def _columns(value: Any, depth: int, is_in_object: bool = False) -> Iterator[tuple[Any, bool]]:
     """Yields the tensors of a batch, and its lists of strings, numbers or objects of one type."""
-    if isinstance(value, (torch.Tensor, np.ndarray)):
+    if isinstance(value, torch.Tensor) and value.is_nested:
+        yield value.unbind(), is_in_object
+    elif isinstance(value, (torch.Tensor, np.ndarray)):
         if value.ndim:
-            yield (value.unbind() if getattr(value, "is_nested", False) else value), is_in_object
+            yield value, is_in_object
     elif isinstance(value, list) and len(set(map(type, value))) == 1 and not isinstance(value[0], _NESTING):
         yield value, is_in_object
     elif depth and not isinstance(value, (str, bytes, int, float)):
