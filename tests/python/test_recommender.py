@@ -42,8 +42,7 @@ def windlass(workspace, command, code=0):
 
 def test_the_defaults_learn_the_ratings_and_report_the_rmse(workspace, model, finished):
     summary, rmse, output = workspace.summary(), model.rmse(TEST), finished[1]
-    # The default penalties suit real ratings, which are much noisier than these.
-    assert rmse < 2.5 * NOISE
+    assert rmse < 2 * NOISE
     assert summary["test_rmse"] == pytest.approx(rmse, rel=1e-5) and summary["test_accuracy"] is None
     assert summary["evaluations"][-1]["metrics"]["rmse"] == pytest.approx(rmse, rel=1e-5)
     assert summary["evaluations"][0]["metrics"]["rmse"] > 4 * NOISE
@@ -271,7 +270,7 @@ def test_a_finished_run_can_be_repeated_and_extended(workspace, model):
     assert "not the ratings" in windlass(workspace, "train --resume run --epochs 120 --data test.csv", code=3)
     windlass(workspace, "train --resume run --epochs 120 --workers 2")
     extended = Export(workspace.path / "run")
-    assert extended.bits() != model.bits() and extended.rmse(TEST) < 2.5 * NOISE
+    assert extended.bits() != model.bits() and extended.rmse(TEST) < 2 * NOISE
 
 
 def test_a_row_number_that_is_read_as_the_user_gets_a_warning(workspace, finished):

@@ -75,7 +75,7 @@ pub(crate) struct RatingFlags {
     /// Column with the ratings: a name, or a position from 1 [default: detected]
     #[arg(long, value_name = "COLUMN")]
     pub(crate) rating_column: Option<String>,
-    /// L2 penalty on each user and item, which shrinks those with few ratings the most [default: 5]
+    /// L2 penalty on each user and item, which shrinks those with few ratings the most [default: 3]
     ///
     /// It is the same for every row, whereas --weight-decay applies once for each rating of the row.
     #[arg(long, value_name = "STRENGTH")]

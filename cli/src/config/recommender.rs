@@ -26,7 +26,7 @@ const STEPS_MIN: f64 = 400.0;
 const DECAY_PER_NOISE: f64 = 0.2;
 const DECAY_MAX: f64 = 0.07;
 /// A bias is then estimated as if its row had this many more ratings at the mean.
-const ROW_PENALTY: f64 = 5.0;
+const ROW_PENALTY: f64 = 3.0;
 
 /// The columns with which to read a file that may have another layout than the plan's training file.
 pub(crate) fn columns_in(file: &Path, plan: &Plan) -> RatingColumns {
