@@ -26,7 +26,7 @@ _WHOLE_BATCH_SIZE = "_windlass_expected_batch_size"
 # A `torch.Generator` has this seed until it is given another.
 _DEFAULT_SEED = 67_280_421_310_721
 
-# The accountants of this script, in the order of their first trainings.
+# The accountants of this script, in the order in which they were first used.
 _accountants: list[Any] = []
 
 
