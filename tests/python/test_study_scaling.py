@@ -87,3 +87,11 @@ def test_keras_normalizes_with_the_statistics_of_the_pooled_data(study):
     expected = np.square((data[0] - pooled.mean(0)) / pooled.std(0)).mean()
     assert np.load(study.workspace.path / "loss-1.npy") == pytest.approx(expected, rel=1e-3)
     assert "warning" not in output
+
+
+@requires("torch")
+def test_the_organizer_is_warned_that_a_codec_keeps_the_buffers_of_the_sample(study):
+    study.serve(
+        f"{study.describe(*study.workspace.write(DATA + TORCH), 0)} --sites 2 --rounds 3 --push-codec int8"
+    )
+    assert "the buffer center keeps the value" in study.server.output

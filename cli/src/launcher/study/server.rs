@@ -10,8 +10,9 @@ use tokio::sync::mpsc;
 use tokio::task::{block_in_place, spawn_blocking};
 use windlass_checkpoint::Content;
 use windlass_checkpoint::file_digest;
+use windlass_common::codec::Codec;
 use windlass_common::exit::Exit;
-use windlass_common::plan::{KEEP_ALL, Mode, Plan};
+use windlass_common::plan::{KEEP_ALL, Mode, Plan, UpdateRule};
 use windlass_common::wire::{Moments, Status};
 use windlass_ps::study::{GlobalModel, StudyLink, StudyReport, pool_sites, serve_study};
 use windlass_study::{FinalModel, Gate, GateOptions, StudyDirectory, check_address};
@@ -59,7 +60,26 @@ pub(crate) fn plan(name: &str, flags: &ServeFlags, given: &Given) -> Outcome<Pla
         let hint = "for a script, pass the file that `windlass describe` writes";
         model_file::load(file, &plan).map_err(|failure| failure.with_hint(hint))?;
     }
+    warn_about_compressed_buffers(&plan);
     Ok(plan)
+}
+
+/// Sites replace the buffers of the organizer's sample with their own only if no codec would round them.
+fn warn_about_compressed_buffers(plan: &Plan) {
+    // Training itself estimates these, as in `_strategies/scaling.py`.
+    let is_running = |name: &str| {
+        ["running_", "moving_", "batch_stats", "['mean']", "['var']"].iter().any(|part| name.contains(part))
+    };
+    let mut variables = plan.model.variables.iter().zip(&plan.model.updates);
+    let buffer =
+        variables.find(|(variable, rule)| **rule == UpdateRule::Change && !is_running(&variable.name));
+    if let Some((buffer, _)) = buffer.filter(|_| [plan.codecs.push, plan.codecs.pull] != [Codec::F32; 2]) {
+        remark(&format!(
+            "warning: with a codec, the buffer {} keeps the value that it has in the initial model\n\
+             hint: if the script computes it from its data, describe the model with realistic data, or do not compress",
+            buffer.name
+        ));
+    }
 }
 
 fn initial_file(flags: &ServeFlags) -> Outcome<Option<PathBuf>> {
