@@ -8,6 +8,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from studies import reserve_address
+from workspace import requires
 
 from windlass._runtime import _fingerprint
 
@@ -69,6 +70,38 @@ def test_equal_nodes_get_no_warning_and_each_remembers_that_the_run_is_complete(
         assert "warning" not in process.finish().stderr
     for rank in 1, 0:
         assert "runs/a is complete" in nodes.start(rank).finish().stdout
+
+
+@pytest.mark.parametrize(
+    ("command", "warnings"),
+    [
+        ("a --lr 0.1", []),
+        ("a", []),
+        ("b --lr 0.2 --mode async", ["started for the run b", "`--lr` has no", "`--mode` has no"]),
+    ],
+)
+def test_a_node_of_a_built_in_model_warns_if_its_command_is_for_another_run(workspace, command, warnings):
+    flags = f"--model softmax --epochs 0.05 --workers 2 --servers 1 --coordinator {Nodes(workspace).address}"
+    first, second = (
+        workspace.start(
+            *f"windlass join node{rank}/{own} {flags} --identity ids".split(),
+            env={"WINDLASS_RANK": str(rank)},
+        )
+        for rank, own in enumerate(["a --lr 0.1", command])
+    )
+    first.finish()
+    errors = second.finish().stderr
+    assert errors.count("warning:") == len(warnings) and all(warning in errors for warning in warnings)
+
+
+@pytest.mark.ci
+@requires("datasets")
+def test_a_fingerprint_shows_the_order_of_a_hugging_face_dataset():
+    import datasets
+
+    data = datasets.Dataset.from_dict({"text": FILES}).with_transform(lambda _: 1 / 0)
+    first, same, other = (_fingerprint.of_dataset(data.shuffle(seed)) for seed in (1, 1, 2))
+    assert _fingerprint.are_equal(first, same) and not _fingerprint.are_equal(first, other)
 
 
 class Folder:

@@ -34,7 +34,8 @@ pub(super) async fn run(flags: &JoinFlags, given: Given, started: SystemTime) ->
     let rendezvous = Rendezvous::new(flags.coordinator.as_deref(), &flags.identity, flags.host.as_deref())?;
     let congestion_control =
         flags.congestion_control.map_or_else(CongestionControl::from_environment, Ok).or_exit(Exit::Usage)?;
-    let (node, run) = (Node { rendezvous, rank, server_nodes, congestion_control }, flags.run.as_path());
+    let (mut node, run) =
+        (Node { rendezvous, rank, server_nodes, congestion_control, plan_copy: None }, flags.run.as_path());
     if run.join(MODEL_FILE).exists() {
         return report_complete(&config, run, &node);
     }
@@ -46,6 +47,9 @@ pub(super) async fn run(flags: &JoinFlags, given: Given, started: SystemTime) ->
             "{run} is complete\nTo join a new run of this name, remove that directory on every node.\n"
         ));
     }
+    let plan_copy = is_remote.then(tempfile::NamedTempFile::new).transpose();
+    let plan_copy = plan_copy.or_fail(Exit::System, "could not create a temporary file")?;
+    node.plan_copy = plan_copy.as_ref().map(|file| file.path().to_owned());
     let options =
         LaunchOptions { node: Some(node.clone()), ..LaunchOptions::from_flags(&flags.train, started) };
     check_target(&config, run, &node, &options)?;

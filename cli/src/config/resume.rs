@@ -4,7 +4,7 @@ use windlass_common::exit::Exit;
 use windlass_common::plan::{Fedavg, Membership, Mode, OWN_MODEL, Partition, Plan};
 
 use super::data::{Planned, needs_its_workload};
-use super::rules::{self, OnResume, RULES, Scope};
+use super::rules::{self, OnResume, RULES, Rule, Scope};
 use super::run_config::{RunConfig, Workload};
 use super::{federated, process_group};
 use crate::error::{Failure, OrExit, Outcome};
@@ -60,6 +60,26 @@ impl RunConfig {
         }
         planned.plan.check().or_exit(Exit::Usage)?;
         Ok(planned)
+    }
+
+    /// The training flags that the user has typed, and for which this plan has another setting.
+    pub(crate) fn flags_overridden_by(&self, plan: &Plan) -> Vec<&'static str> {
+        let differs = |rule: &&Rule| match rule.on_resume {
+            OnResume::Keeps(agrees) => !agrees(self, plan),
+            _ => {
+                let (flags, federated) = (&self.settings.optimization, &self.settings.federated);
+                match (rule.flag, &plan.mode) {
+                    ("lr", _) => self.lr().ok().flatten().is_some_and(|lr| lr != plan.schedule.rate),
+                    ("local-lr", mode) => mode.local().is_some_and(|local| local.rate != federated.local_lr),
+                    ("rounds", Mode::Fedavg(fedavg)) => federated.rounds != Some(fedavg.rounds),
+                    ("epochs", _) => flags.epochs != Some(plan.training.passes),
+                    ("schedule", _) => flags.schedule.as_ref() != Some(&plan.schedule.shape),
+                    ("warmup", _) => flags.warmup != Some(plan.schedule.warm_up),
+                    _ => false,
+                }
+            }
+        };
+        RULES.iter().filter(|rule| self.given.has(rule.flag)).filter(differs).map(|rule| rule.flag).collect()
     }
 
     fn check_workload(&self, plan: &Plan) -> Outcome<()> {

@@ -22,7 +22,7 @@ use super::supervisor::until;
 use crate::config::RunConfig;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::run_dir::{LOGS, PLAN_FILE, read_plan};
-use crate::ui::remark;
+use crate::ui::{remark, remark_once};
 
 /// How long processes get to exit after SIGTERM, in addition to the time for the coordinator's final checkpoint.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -49,13 +49,23 @@ pub(crate) async fn follow(
     let shared = node.shares_directory().then_some(&*directory);
     let launch_id = node.rank.launch_id.as_deref();
     let too_large = script_does_not_fit(&processes, &plan);
+    let compare = || node.plan_copy.as_deref().is_none_or(|file| compare_with_run(config, &directory, file));
+    let comparing = async {
+        while !compare() {
+            sleep(POLL_INTERVAL).await;
+        }
+        std::future::pending().await
+    };
     let result = tokio::select! {
+        never = comparing => never,
         result = supervise(&mut processes, shared) => result,
         failure = too_large => Err(failure),
         () = interrupts.next() => Err(interrupted()),
         result = shared::wait_for_summary(&directory), if shared.is_some() => result,
         failure = shared::wait_for_failure(&directory, launch_id), if shared.is_some() => Err(failure),
     };
+    // A short run can end between two polls.
+    compare();
     // To stop at the target, rank 0 interrupts its server, which looks like a failure from here.
     let result =
         result.or_else(
@@ -79,6 +89,24 @@ pub(crate) async fn follow(
         failure = shared::mark_if_permanent(failure, &directory);
     }
     Err(failure)
+}
+
+/// Warns if this rank's command was meant for another run. Returns false until the plan has arrived.
+fn compare_with_run(config: &RunConfig, directory: &Path, plan_file: &Path) -> bool {
+    let Ok(plan) = read_plan(plan_file) else { return false };
+    let warn = |problem: String| {
+        let hint = "unless that is intended, stop the run, and start the same command on every node";
+        remark_once(&format!("warning: {problem}\nhint: {hint}"));
+    };
+    let own = directory.file_name().unwrap_or_default().to_string_lossy();
+    // Scripts compare the names themselves, so that rank 0 shows the warning too.
+    if own != plan.name && config.workload.script().is_none() && !plan.is_federation() {
+        warn(format!("this node was started for the run {own}, but has joined {}", plan.name));
+    }
+    for flag in config.flags_overridden_by(&plan) {
+        warn(format!("`--{flag}` has no effect on this node, because rank 0 has another setting"));
+    }
+    true
 }
 
 /// Checks the flags, waits for rank 0 if the directory is shared, and works out which processes run here.

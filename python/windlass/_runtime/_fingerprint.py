@@ -77,7 +77,11 @@ def _dataset_columns(value: Any, length: int, depth: int) -> Iterator[Any]:
     is_sequence = (
         isinstance(value, list | tuple | range) or _is_table(value) or _is_array(value) and value.ndim
     )
-    if is_sequence and len(value) == length:
+    if is_instance(value, "datasets.arrow_dataset", "Dataset"):
+        # This format skips the script's transforms, and decodes no images.
+        stored = value.with_format("arrow")
+        yield [stored[row].to_pylist() for row in _sampled_rows(len(value))]
+    elif is_sequence and len(value) == length:
         yield value
     elif depth and not (_is_array(value) or _is_table(value)):
         # A subset or a concatenation holds datasets of other lengths.
@@ -99,9 +103,13 @@ def _batch_columns(value: Any, depth: int) -> Iterator[Any]:
             yield from _batch_columns(part, depth - 1)
 
 
+def _sampled_rows(length: int) -> list[int]:
+    return [int(row) for row in np.linspace(0, length - 1, min(length, _ROWS_MAX))]
+
+
 def _summarize(columns: Iterator[Any], is_exact: bool) -> Fingerprint:
     def sample(column: Any) -> list[float]:
-        rows = np.linspace(0, len(column) - 1, min(len(column), _ROWS_MAX)).astype(int).tolist()
+        rows = _sampled_rows(len(column))
         values = (column.iloc[[row]].to_numpy() if _is_table(column) else column[row] for row in rows)
         return [_number(value, is_exact) for value in values]
 

@@ -25,6 +25,8 @@ use super::timeouts::Patience;
 
 /// Who is at the other end of a control stream.
 pub(crate) const COORDINATOR: &str = "the coordinator";
+/// Names a file to which a worker writes the plan that it receives, so that its launcher can check its own flags.
+pub const PLAN_COPY_VARIABLE: &str = "WINDLASS_PLAN_COPY";
 /// The pause before it is asked again.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 
@@ -175,6 +177,11 @@ impl ControlStream {
         let plan = Plan::parse(&welcome.plan)?;
         if plan.hash() != welcome.plan_hash {
             return Err(ClientError::PlanHash);
+        }
+        if let Some(Err(error)) =
+            std::env::var_os(PLAN_COPY_VARIABLE).map(|file| std::fs::write(file, &welcome.plan))
+        {
+            tracing::warn!(%error, "could not pass the plan to the launcher");
         }
         let (tell, told) = watch::channel(CoordinatorMessage::Nothing);
         let clients = welcome.clients.as_slice().into();

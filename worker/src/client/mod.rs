@@ -65,6 +65,7 @@ pub use windlass_worker_core::{PushResult, Work};
 pub use windlass_worker_core::collective::{Compressor, Gathered, InPlace, Piece, Reduce, Tensors};
 
 pub use blocking::{BlockingClient, BlockingGroup, InPlaceReduce};
+pub use control_stream::PLAN_COPY_VARIABLE;
 pub use error::ClientError;
 pub use gradient_buffers::Gradient;
 pub use group::Group;

@@ -9,6 +9,7 @@ use windlass_common::exit::Exit;
 use windlass_common::ids::{ServerId, WorkerId};
 use windlass_common::plan::{Goal, Plan};
 use windlass_transport::{CONGESTION_CONTROL_VARIABLE, CongestionControl, Identity, Role};
+use windlass_worker::client::PLAN_COPY_VARIABLE;
 
 use super::rank::{LocalRank, Rank};
 use super::shared;
@@ -80,6 +81,8 @@ pub(crate) struct Node {
     /// How many of the ranks that the run starts with have no worker. They are the last ones.
     pub(crate) server_nodes: u32,
     pub(crate) congestion_control: CongestionControl,
+    /// The file in which this rank's worker leaves the plan, if the rank cannot read that of rank 0.
+    pub(crate) plan_copy: Option<PathBuf>,
 }
 
 impl Node {
@@ -108,8 +111,11 @@ impl Node {
     }
 
     /// The variables that this node's servers and workers need.
-    pub(crate) fn environment(&self) -> [(OsString, OsString); 1] {
-        [(CONGESTION_CONTROL_VARIABLE.into(), self.congestion_control.to_string().into())]
+    pub(crate) fn environment(&self) -> Vec<(OsString, OsString)> {
+        let plan_copy = self.plan_copy.iter().map(|file| (PLAN_COPY_VARIABLE.into(), file.into()));
+        plan_copy
+            .chain([(CONGESTION_CONTROL_VARIABLE.into(), self.congestion_control.to_string().into())])
+            .collect()
     }
 
     /// This rank's place among those on the same machine.
@@ -236,7 +242,13 @@ mod tests {
     fn node(rank: u32, coordinator: Option<&str>, identities: &[PathBuf], host: Option<&str>) -> Node {
         let rendezvous = Rendezvous::new(coordinator, identities, host).unwrap();
         let rank = Rank { rank, size: 4, launch_id: None, local: None };
-        Node { rendezvous, rank, server_nodes: 0, congestion_control: CongestionControl::default() }
+        Node {
+            rendezvous,
+            rank,
+            server_nodes: 0,
+            congestion_control: CongestionControl::default(),
+            plan_copy: None,
+        }
     }
 
     #[test]
