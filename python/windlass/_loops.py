@@ -1,9 +1,11 @@
 """Training loops that continue at the right iteration after a restart."""
 
+import sys
 from collections.abc import Iterable, Iterator
 from typing import Any
 
 from ._errors import refused
+from ._runtime._unsaved import UnsavedCheck
 from ._session import session
 from ._state import _objects, _tree
 
@@ -28,6 +30,8 @@ class _Range:
             return
         strategy.prepare()
         loop = strategy.progress.begin_loop(self._state, self._counts_steps)
+        is_resumed = strategy.progress.target is not None and loop.iteration < self._count
+        unsaved = UnsavedCheck(sys._getframe(1), self._state, strategy.replica) if is_resumed else None
         try:
             while loop.iteration < self._count and not loop.is_broken and not strategy.is_over:
                 if not strategy.is_finished:
@@ -38,6 +42,8 @@ class _Range:
                 strategy.replica.wait_for_steps()
                 loop.iteration, loop.is_broken = loop.iteration + 1, False
                 if not strategy.is_finished:
+                    if unsaved is not None:
+                        unsaved.after_iteration()
                     strategy.end_iteration(loop)
         finally:
             loop.is_running = False

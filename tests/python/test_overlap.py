@@ -121,8 +121,14 @@ def test_unusual_backward_passes_match_one_process(workspace):
 
 @pytest.mark.parametrize(("flags", "seconds", "gradient"), [("", 100, 6.0), ("--no-overlap", 0.5, 4.0)])
 def test_a_mean_arrives_during_the_backward_pass(workspace, flags, seconds, gradient):
-    workspace.train(LOOP + WATCHED.format(seconds=seconds), f"--workers 2 {flags}")
+    done = workspace.train(LOOP + WATCHED.format(seconds=seconds), f"--workers 2 {flags}")
     assert f"during the backward pass: {gradient}" in workspace.log(0)
+    assert ("a hook read a gradient while" in done.stderr) == (not flags)
+
+
+def test_a_hook_that_always_reads_a_gradient_turns_overlap_off(workspace):
+    done = workspace.train(LOOP + WATCHED.format(seconds=0.3).replace("step == 3", "True"), "--workers 2")
+    assert workspace.log(0).count("during the backward pass: 4.0") == 4 and "warning" not in done.stderr
 
 
 @pytest.mark.slow

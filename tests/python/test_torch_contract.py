@@ -113,7 +113,23 @@ def test_a_nested_backward_pass_has_its_own_id():
 def test_a_summed_loss_is_recognized(reduction):
     logits = torch.ones(1, 2, requires_grad=True)
     loss = nn.functional.cross_entropy(logits, torch.tensor([0]), reduction=reduction)
-    assert _compat.is_summed(loss) == (reduction == "sum")
+    assert _compat.is_summed(loss.grad_fn) == (reduction == "sum")
+
+
+def test_sums_and_constant_factors_are_recognized():
+    x = torch.ones(3, 2, requires_grad=True)
+    assert [_compat.summed_shape(y.grad_fn) for y in (x.sum(), x.mean())] == [(3, 2), None]
+    results = [x + x, -x, 3 * x, x / 4, torch.tensor(2) * x, x * x, x * x.detach(), x.exp()]
+    assert [_compat.constant_factor(y.grad_fn) for y in results] == [1, 1, 3, 0.25, 2, None, None, None]
+
+
+def test_reading_a_gradient_can_be_watched():
+    parameter, read = nn.Parameter(torch.ones(1)), []
+    with _patches.watching_gradients(read.append):
+        parameter.grad = torch.ones(1)
+        parameter.sum().backward()
+        assert not read and parameter.grad == 2
+    assert parameter.grad == 2 and len(read) == 1
 
 
 def test_a_module_is_constructed_only_after_its_init():
@@ -175,8 +191,8 @@ def test_an_iterator_reveals_its_sampler():
 def test_a_cross_entropy_reveals_class_weights_and_ignored_targets():
     logits, targets = torch.zeros(3, 2, requires_grad=True), torch.tensor([0, 1, 1])
     options = [{}, {"weight": torch.ones(2)}, {"ignore_index": 0}]
-    losses = [*(nn.functional.cross_entropy(logits, targets, **o) for o in options), logits.sum(), None]
-    assert list(map(_compat.has_unequal_weights, losses)) == [False, True, True, False, False]
+    losses = [*(nn.functional.cross_entropy(logits, targets, **o) for o in options), logits.sum()]
+    assert [_compat.has_unequal_weights(loss.grad_fn) for loss in losses] == [False, True, True, False]
 
 
 def test_a_training_step_goes_through_the_patches(spy, optimizer):

@@ -1,5 +1,7 @@
 """What changes a model in a way that the script did not ask for gets a warning."""
 
+import re
+
 import pytest
 import ranks
 from workspace import requires
@@ -41,6 +43,12 @@ class Stream(torch.utils.data.IterableDataset):
     __iter__ = lambda self: iter(torch.ones(16, 9, 2).cumsum(0))
 loader = DataLoader(Stream(), 4, collate_fn=nn.utils.rnn.pad_sequence)
 """
+LOADING = """
+train(batches := join())
+if windlass.rank() == {rank}:
+    model.load_state_dict(model.state_dict())
+train(batches)
+"""
 TORCH_CASES = {
     "plain": ("train(join())", "", None),
     "prefetching": ("train(prefetched(join()))", "", "get the wrong weights"),
@@ -64,6 +72,35 @@ TORCH_CASES = {
     "cross-entropy": (CROSS_ENTROPY.format("") + "\ntrain(join())", "", None),
     "class weights": (CROSS_ENTROPY.format("torch.rand(3)") + "\ntrain(join())", "", "has class weights"),
     "padding": (CROSS_ENTROPY.format("ignore_index=0") + "\ntrain(join())", "", "ignores some targets"),
+    "scaled class weights": (
+        CROSS_ENTROPY.format("torch.rand(3)") + " / 4\ntrain(join())",
+        "",
+        "has class weights",
+    ),
+    "summed by hand": ("loss_of = lambda x: model(x).square().sum() / 2\ntrain(join())", "", "is summed"),
+    "averaged by hand": (
+        "loss_of = lambda x: model(x).sum() / len(x) + model[1].weight.abs().sum()\ntrain(join())",
+        "",
+        None,
+    ),
+    "mean over tokens": (
+        "loss_of = lambda x: model(x).sum() / x.abs().sum()\ntrain(join())",
+        "",
+        "by another number",
+    ),
+    "mean over all workers' tokens": (
+        "loss_of = lambda x: model(x).sum() / windlass.mean(x.abs().sum())\ntrain(join())",
+        "",
+        None,
+    ),
+    "loading on rank 0": (LOADING.format(rank=0), "", None),
+    "loading on rank 1": (LOADING.format(rank=1), "", "worker 1 loaded weights when worker 0 did not"),
+    "loading on rank 1 in fedavg": (LOADING.format(rank=1), "--mode fedavg", "when worker 0 did not"),
+    "unused parameter": (
+        "loss_of = lambda x: (x @ model[1].weight.T).mean()\ntrain(join())",
+        "--mode async",
+        "1.bias has no gradient",
+    ),
     "extra state": (EXTRA_STATE + "train(join())", "", "extra state of Counter"),
     "time-first stream": (TIME_FIRST + "train(join())", "", "more rows than the batch size of 4"),
     "frozen and weight decay": ("train(join())", "--mode fedavg --weight-decay 0.1", "shrinks the frozen"),
@@ -169,7 +206,7 @@ scale = keras.layers.Normalization()
 scale.adapt(x)
 model = keras.Sequential([keras.Input((3,)), scale, keras.layers.Dense(3)])
 model.compile("sgd", keras.losses.MeanSquaredError(reduction="sum"))
-model.fit(x, y, batch_size=10, verbose=0, callbacks=[windlass.keras.Share()])
+model.fit(x, y, batch_size=10, validation_split=0.2, verbose=0, callbacks=[windlass.keras.Share()])
 """
 
 
@@ -181,3 +218,60 @@ def test_keras(workspace):
         "adapted a Normalization layer to different data" in errors
         and "not a mean over the examples" in errors
     )
+    assert "validation_split holds out" in errors
+
+
+@pytest.mark.parametrize(
+    ("sizes", "warning"),
+    [
+        ([1, 1, 50, 1, 1, 1], "once for each worker"),
+        ([50, 1, 1, 1], "once for each worker"),
+        ([0, 1, 1, 50, 40, 0, 0, 0, 50], None),
+    ],
+)
+def test_parameters_that_are_replaced_instead_of_stepped(workspace, sizes, warning):
+    source = f"""
+    import numpy as np, windlass
+    run = windlass.join({{"w": np.zeros(200, np.float32)}})
+    for size in {sizes}:
+        run.share([run.arrays()[0] + size], examples=1)
+    """
+    check(workspace.train(source, "--workers 2 --servers 1 --mode async").stderr, warning)
+
+
+@pytest.mark.ci
+@requires("jax")
+def test_jax_keys_that_are_replaced_by_those_of_rank_0(workspace):
+    source = """
+    import jax, windlass.jax
+    share = windlass.jax.join({"w": jax.numpy.ones(200), "key": jax.random.key(windlass.rank())})
+    share.finish(share.params)
+    """
+    assert "replaced each worker's own random keys" in workspace.train(source, "--workers 2").stderr
+
+
+RESTARTED = """
+import copy, os, pathlib, numpy as np
+def main():
+    batches, ema, rng = join(share="updates"), copy.deepcopy(model), np.random.default_rng(0)
+    best, count, overwritten, alias = dict(epoch=-1), 0, 0, model
+    for epoch in windlass.epochs(4, state=STATE):
+        overwritten = epoch
+        train(batches)
+        ema[1].bias.data.add_(rng.random())
+        best["epoch"], count = overwritten, count + INCREMENT
+        if epoch == 1 and not pathlib.Path("killed").exists():
+            pathlib.Path("killed").touch()
+            os.kill(os.getpid(), 9)
+main()
+"""
+
+
+@requires("torch")
+@pytest.mark.parametrize(
+    ("state", "increment", "names"), [("[]", "1", ["best, count, ema, rng"]), ("[best, ema, rng]", "0", [])]
+)
+def test_a_restart_names_the_variables_that_it_has_reset(workspace, state, increment, names):
+    body = RESTARTED.replace("STATE", state).replace("INCREMENT", increment)
+    errors = workspace.train(TORCH.format(body=body), "--workers 1 --servers 1").stderr
+    assert re.findall("that the loop changes: (.*)", errors) == names

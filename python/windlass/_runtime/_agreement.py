@@ -10,7 +10,7 @@ import shlex
 import sys
 import zlib
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from .._errors import warn
 from .._windlass import RolledBack, RunEnded
@@ -23,30 +23,32 @@ STEPS = (1, 2, 4, 8)
 # The files among a script's arguments that are compared.
 _CONFIG_SUFFIXES = (".json", ".toml", ".yaml", ".yml")
 # These keep a post within the coordinator's limits.
-_FILES_MAX, _DATASETS_MAX, _TEXT_MAX = 1000, 16, 1000
+_FILES_MAX, _RECORDS_MAX, _TEXT_MAX = 1000, 16, 1000
 _WARNINGS_MAX = 4
 _ARGUMENTS = sys.argv[1:]
 
-_datasets: dict[str, _fingerprint.Fingerprint] = {}
-_frozen: dict[str, str] = {}
+NORMALIZE_HINT = "to match that, sum the loss, and divide it by windlass.mean() of the total weight"
+
+Kind = Literal["datasets", "frozen", "loss factors", "loads"]
+_records: dict[str, dict[str, Any]] = {}
+
+
+def record(kind: Kind, key: str, value: Any) -> None:
+    """Records something that should be the same on all workers that use this key."""
+    if len(records := _records.setdefault(kind, {})) < _RECORDS_MAX:
+        records[key] = value
 
 
 def record_dataset(key: str, dataset: Any) -> None:
-    """Records a dataset that the workers partition by position. It has the same key on all of them."""
-    if len(_datasets) < _DATASETS_MAX:
-        _datasets[key] = [[len(dataset)], *_fingerprint.of_dataset(dataset)]
-
-
-def record_frozen(key: str, digest: str) -> None:
-    """Records frozen parameters that each worker has to load for itself."""
-    _frozen[key] = digest
+    """Records a dataset that the workers partition by position."""
+    record("datasets", key, [[len(dataset)], *_fingerprint.of_dataset(dataset)])
 
 
 def compare(link: Launcher) -> None:
     """Compares what is known so far."""
-    if link.client is None or link.is_private or link.size == 1 or not (link.is_node or _datasets or _frozen):
+    if link.client is None or link.is_private or link.size == 1 or not (link.is_node or _records):
         return
-    own = {"datasets": _datasets, "frozen": _frozen} | (_describe_node(link) if link.is_node else {})
+    own = _records | (_describe_node(link) if link.is_node else {})
     try:
         first = link.client.post("agreement", b"" if link.rank else json.dumps(own).encode())[0]
         found = _differences(link, own, json.loads(first)) if first and link.rank else []
@@ -112,4 +114,13 @@ def _differences(link: Launcher, own: dict[str, Any], first: dict[str, Any]) -> 
     if any(ours != theirs for ours, theirs in pairs("frozen")):
         problem = f"the frozen parameters of {worker} differ from those of worker 0, and are not synchronized"
         found.append((problem, "load them on every worker"))
+    if not all(_fingerprint.are_close(*pair) for pair in pairs("loss factors")):
+        problem = (
+            "each worker divides its loss by another number, such as its count of tokens, so the gradient "
+            "differs from that of the joined batch, as it does under DDP"
+        )
+        found.append((problem, NORMALIZE_HINT))
+    if any(ours > theirs for ours, theirs in pairs("loads")):
+        problem = f"{worker} loaded weights when worker 0 did not, so they did not replace those of the run"
+        found.append((problem, "load them on worker 0 too, and base the decision on windlass.mean()"))
     return found

@@ -48,6 +48,9 @@ class Strategy(abc.ABC):
         self.has_loaded_weights = False
         # The tensors that it has loaded then, or None for all of them.
         self._loaded_names: set[str] | None = None
+        # The steps after which it has loaded weights, and the steps that this process has taken itself.
+        self._load_steps: set[int] = set()
+        self._own_steps = 0
         self._is_prepared = False
         # Metrics that are held back while gradients are sent during a backward pass. None at all other times.
         self._deferred_metrics: dict[str, float] | None = None
@@ -81,6 +84,7 @@ class Strategy(abc.ABC):
         earlier = self._loaded_names if self.has_loaded_weights else set()
         self._loaded_names = None if earlier is None or names is None else earlier.union(names)
         self.has_loaded_weights = True
+        self._load_steps.add(self.progress.steps)
 
     def before_step(self) -> None:
         """Call this before an optimizer changes the replica."""
@@ -108,6 +112,7 @@ class Strategy(abc.ABC):
             self.replica.write(self._stopped_at)
             return
         self.progress.steps += 1
+        self._own_steps += 1
         self._after_step(examples, loss)
         if self.progress.steps in _agreement.STEPS and not self.connection.has_left:
             _agreement.compare(self.launcher)
@@ -156,9 +161,19 @@ class Strategy(abc.ABC):
                 self.replica.write(self._stopped_at)
             if not self.launcher.is_private:
                 _random.end_secrecy()
+            self._record_loads()
             self._finish()
             self.connection.detach_history()
             self.is_finished = True
+
+    def _record_loads(self) -> None:
+        """A restarted script does not know what it loaded in the steps that it has skipped."""
+        if self._own_steps and self._own_steps == self.progress.steps and not self.is_over:
+            # Workers that load regularly may differ in their number of steps.
+            count = len(self._load_steps) if self.averages else int(max(self._load_steps, default=0) > 0)
+            _agreement.record("loads", f"training {self.progress.training}", count)
+            _agreement.record("loads", f"start of training {self.progress.training}", 0 in self._load_steps)
+            _agreement.compare(self.launcher)
 
     def finish_after_script(self) -> None:
         """Like `finish`, for a script that has ended without calling that."""

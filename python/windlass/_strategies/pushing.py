@@ -208,7 +208,7 @@ class Pushing(Strategy):
         )
         if unshared and self.launcher.size > 1:
             digest = _tree.digest(self.replica.read(sorted(unshared)).values())
-            _agreement.record_frozen(f"training {self.progress.training}", digest)
+            _agreement.record("frozen", f"training {self.progress.training}", digest)
 
     def before_step(self) -> None:
         super().before_step()

@@ -1,5 +1,6 @@
 """The strategy "updates": each worker runs the script's optimizers, and pushes the change that they make."""
 
+import math
 import sys
 import threading
 import time
@@ -7,7 +8,7 @@ from collections.abc import Collection
 
 import numpy as np
 
-from .._errors import refused, warn
+from .._errors import note, refused, warn
 from .._runtime._connection import Connection
 from .._runtime._federation import report_validation
 from .._state import _tree
@@ -16,6 +17,7 @@ from .._state._replica import Replica
 from .._windlass import WindlassError
 from .base import is_finite
 from .pushing import Pushing
+from .spikes import SpikeCheck
 
 # When a background push completes, the worker continues from a weighted mean of its local parameters and the
 # servers' reply. This is the weight of the local parameters.
@@ -43,6 +45,12 @@ class Updates(Pushing):
         self._constants: dict[str, str] | None = None
         # In lockstep, the step of this process's first pull.
         self._first_step: int | None = None
+        # A plain average of the workers' models takes replaced parameters as they are.
+        is_plain_average = launcher.mode in ("fedavg", "fedasync") or (
+            launcher.mode == "sync" and not launcher.takes_local_steps
+        )
+        checks_first = replica.is_copy and not self._takes_local_steps
+        self._spikes = None if is_plain_average or launcher.size == 1 else SpikeCheck(checks_first)
 
     def start(self) -> None:
         super().start()
@@ -173,6 +181,8 @@ class Updates(Pushing):
         if self._merge_background_reply(local) and not (is_last or self._is_due()):
             return
         self._compute_delta(local)
+        if self._spikes is not None:
+            self._spikes.on_update(self._update_norm())
         self._before_push()
         examples, self._local_steps, self._local_examples = self._local_examples, 0, 0
         loss = self._loss_sum / self._loss_examples if self._loss_examples else None
@@ -185,6 +195,11 @@ class Updates(Pushing):
             self.load_pulled()
         self._after_pull()
         self._last_sync = time.monotonic()
+
+    def _update_norm(self) -> float:
+        ignored = {*self._frozen, *self.variables.statistics}
+        parts = (self._delta[place] for name, place in self.variables.places.items() if name not in ignored)
+        return math.sqrt(sum(float(np.einsum("i,i", part, part)) for part in parts))
 
     def _prepare(self) -> None:
         super()._prepare()
@@ -204,6 +219,7 @@ class Updates(Pushing):
         """Mixes the reply to a background push with the local progress. Returns whether there was one."""
         if not self._wait_for_background_push():
             return False
+        note("with `--in-flight 2`, a worker averages each reply with the steps that it has taken meanwhile")
         self.base = self.values
         local *= _LOCAL_WEIGHT
         local += (1 - _LOCAL_WEIGHT) * self.values

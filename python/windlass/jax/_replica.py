@@ -73,6 +73,10 @@ class TreeReplica(Replica):
         """Returns the floating-point leaves in memory that survives if the script donates its arrays."""
         return {name: array.copy() for name, array in self.read(self.floats).items()}
 
+    def digest_of_keys(self) -> str:
+        """Returns a hash of the random keys. Those of `jax.random.PRNGKey` are plain uint32 arrays."""
+        return digest([x for x in self._leaves if _is_key(x) or getattr(x, "dtype", None) == np.uint32])
+
     def adopt(self, tree: Any) -> None:
         """Replaces the leaves by those of the script, after checking their shapes."""
         leaves, structure = jax.tree_util.tree_flatten(tree)

@@ -41,6 +41,7 @@ class Training:
             previous.replica.wait_for_steps()
         self._replica = replica = TreeReplica(params, self._wait)
         self._initial: Named | None = replica.copy_floats()
+        own_keys = replica.digest_of_keys()
         total, own = _partition.training_shard()
         self.strategy = strategy = _session.begin(
             replica,
@@ -62,6 +63,8 @@ class Training:
             # Its loop restores them. Unless gradients are averaged, the run has moved on since.
             self._is_behind = self.exchange is None
         self._is_filler = self._ends_epoch = False
+        is_new = not (self._is_restarted or strategy.connection.is_skipping or link.init_from)
+        self._has_other_keys = is_new and own_keys != replica.digest_of_keys()
 
     def _wait(self) -> None:
         if self.exchange is not None:
@@ -71,6 +74,12 @@ class Training:
         """Returns the run's parameters."""
         if self.strategy.progress.target is None:
             self._is_behind = False
+        if self._has_other_keys and not self.strategy.progress.steps:
+            warn(
+                "share.params has replaced each worker's own random keys with those of worker 0, so all "
+                "workers draw the same numbers from them",
+                hint="call jax.random.fold_in(key, windlass.rank()) after you have read share.params",
+            )
         return self._replica.tree()
 
     def check_parameters(self) -> None:

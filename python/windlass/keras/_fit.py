@@ -9,6 +9,7 @@ import keras
 from .. import _session
 from .._batches import Batch, deliver
 from .._errors import warn
+from .._runtime import _partition
 from .._runtime._launcher import launcher, world_size
 from .._session import session
 from .._state import _tree
@@ -158,6 +159,12 @@ class _Fit:
                 "the loss is not a mean over the examples, so each worker normalizes it by its own batch, "
                 "and the gradient differs from that of the joined batch",
                 hint='use reduction="sum_over_batch_size", and pass any mask as sample weights',
+            )
+        if fit["validation_split"] and link.size > 1 and _partition.training_shard()[0]:
+            warn(
+                "validation_split holds out the end of each worker's partition, so the model trains on some "
+                "examples that a single process would hold out",
+                hint="split the data before windlass.shard(), and pass validation_data",
             )
         if is_first_start and (own := _preprocessing.vocabulary_hash()) is not None:
             if abs(_metrics.mean(strategy, own, 1, "vocabularies") - own) > 1e-3:

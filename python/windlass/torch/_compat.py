@@ -68,18 +68,37 @@ def backward_pass_id() -> int:
     return torch._C._current_graph_task_id()
 
 
-def is_summed(loss: Any) -> bool:
-    """Whether this is the result of a loss function with `reduction="sum"`, which autograd stores as 2."""
-    return getattr(getattr(loss, "grad_fn", None), "_saved_reduction", None) == 2
+def is_summed(node: Any) -> bool:
+    """Whether an autograd node is a loss function with `reduction="sum"`, which it stores as 2."""
+    return getattr(node, "_saved_reduction", None) == 2
 
 
-def has_unequal_weights(loss: Any) -> bool:
-    """Whether this is a cross-entropy with class weights, or with ignored targets such as padding."""
-    node = getattr(loss, "grad_fn", None)
-    if not hasattr(type(node), "_saved_total_weight"):
+def summed_shape(node: Any) -> tuple[int, ...] | None:
+    """Returns the shape of the input, if an autograd node is a `sum()` of all elements."""
+    return getattr(node, "_saved_self_sym_sizes", None) if node.name() == "SumBackward0" else None
+
+
+def constant_factor(node: Any) -> float | None:
+    """Returns the factor of an autograd node that only adds its inputs, or scales one by a constant."""
+    kind = node.name().partition("Backward")[0]
+    if kind in ("Add", "Sub", "Neg"):
+        return 1
+    has_gradient = [child is not None for child, _ in node.next_functions]
+    if kind not in ("Mul", "Div") or sum(has_gradient) != 1 or kind == "Div" and not has_gradient[0]:
+        return None
+    constant = getattr(node, "_saved_other" if has_gradient[0] else "_saved_self", None)
+    if type(constant) is torch.Tensor and constant.numel() == 1:
+        constant = constant.item()
+    if not isinstance(constant, int | float) or not constant:
+        return None
+    return constant if kind == "Mul" else 1 / constant
+
+
+def has_unequal_weights(node: Any) -> bool:
+    """Whether an autograd node is a mean cross-entropy with class weights, or with ignored targets."""
+    if not hasattr(type(node), "_saved_total_weight") or node._saved_reduction != 1:
         return False
-    saved: Any = node
-    return saved._saved_weight is not None or float(saved._saved_total_weight) != saved._saved_target.numel()
+    return node._saved_weight is not None or float(node._saved_total_weight) != node._saved_target.numel()
 
 
 def is_constructed(module: nn.Module) -> bool:

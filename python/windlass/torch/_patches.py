@@ -1,9 +1,10 @@
 """Every attribute of PyTorch that Windlass replaces. A patch only forwards its calls to a handler."""
 
+import contextlib
 import functools
 import importlib.util
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from types import ModuleType
 from typing import Any
 
@@ -110,6 +111,23 @@ def after_import(name: str, callback: Callable[[ModuleType], None]) -> None:
             return spec
 
     sys.meta_path.insert(0, Finder())
+
+
+@contextlib.contextmanager
+def watching_gradients(on_read: Callable[[torch.Tensor], None]) -> Iterator[None]:
+    """Within the block, calls back with each parameter whose `grad` is read from Python."""
+    owner: Any = nn.Parameter
+    original = owner.grad
+
+    def read(parameter: torch.Tensor) -> Any:
+        on_read(parameter)
+        return original.__get__(parameter)
+
+    owner.grad = property(read, original.__set__, original.__delete__)
+    try:
+        yield
+    finally:
+        del owner.grad
 
 
 def replace_step(optimizer: Optimizer, step: Callable[[Any], Any]) -> Callable[[], None]:

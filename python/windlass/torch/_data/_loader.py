@@ -13,7 +13,7 @@ import torch
 from torch.utils.data import DistributedSampler
 
 from ..._batches import Epoch, StreamEpoch, deliver
-from ..._errors import refused, warn
+from ..._errors import note, refused, warn
 from ..._runtime import _agreement
 from ..._runtime._launcher import rank, worker_info, world_size
 from ..._state._progress import Cursor
@@ -132,6 +132,11 @@ class PartitionedLoader:
         if self._batching is None or self._fetcher is None:
             return StreamEpoch(
                 training.strategy, cursor, lambda: self._own_stream(training, cursor.epoch), self._examples_in
+            )
+        if cursor.is_resumed and cursor.offset and training.strategy.averages and self.original.num_workers:
+            note(
+                "the loader's processes have started again, so any random augmentations differ from those of "
+                "an uninterrupted run"
             )
         dataset = self.original.dataset
         return IndexEpoch(training.strategy, cursor, self._batching, self.division, self._fetcher, dataset)

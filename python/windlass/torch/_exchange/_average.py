@@ -16,7 +16,11 @@ from .._model._replica import TorchReplica
 from .._steps import Closure
 from ._early import EarlySending, gradient_state, has_changed
 from ._in_place import Exchange
+from ._loss import check_loss
 from ._training import Training
+
+# The loss is inspected in this many steps at the start of a training.
+_CHECKED_STEPS = 3
 
 
 class AverageTraining(Training):
@@ -70,8 +74,8 @@ class AverageTraining(Training):
         super().on_batch(loader, batch)
 
     def backward(self, run_backward: Callable[[], None], roots: Any, loss: float | None) -> None:
-        if not self.strategy.progress.steps and self.strategy.launcher.size > 1:
-            _check_loss(roots)
+        if self.strategy.progress.steps < _CHECKED_STEPS and self.strategy.launcher.size > 1:
+            self._check_loss(roots)
         self._check_batches_are_known()
         self.strategy.prepare()
         self.steps.before_backward()
@@ -95,6 +99,12 @@ class AverageTraining(Training):
         else:
             self._finish(exchange or self._begin(self._weight(), reported))
         self.steps.on_backward(loss)
+
+    def _check_loss(self, loss: Any) -> None:
+        progress, batches = self.strategy.progress, self._current_batches()
+        is_even = batches and all(batch.is_even for batch in batches)
+        key = f"{progress.training}:{progress.steps}:{batches[0].offset}" if is_even else None
+        check_loss(loss, self._weight(), {tuple(p.shape) for p in self.replica.parameters().values()}, key)
 
     def _check_batches_are_known(self) -> None:
         self._unused.clear()
@@ -169,19 +179,3 @@ class AverageTraining(Training):
         )
         self._has_local_gradients = False
         self._stepped.clear()
-
-
-def _check_loss(loss: Any) -> None:
-    """Warns about a loss that is not a mean over the examples."""
-    if _compat.is_summed(loss):
-        warn(
-            'the loss has reduction="sum", but gradients are averaged over the workers, so they are '
-            "smaller than those of the joined batch",
-            hint='use reduction="mean", or multiply the loss by windlass.world_size()',
-        )
-    elif _compat.has_unequal_weights(loss):
-        warn(
-            "the loss has class weights or ignores some targets, so each worker normalizes it by its own "
-            "batch, as under DDP, and the gradient differs from that of the joined batch",
-            hint='to match that, use reduction="sum" and divide by windlass.mean() of the total weight',
-        )

@@ -8,8 +8,9 @@ from typing import Any
 import torch
 from torch.autograd.function import BackwardCFunction
 
-from ..._errors import refused
+from ..._errors import refused, warn
 from .._compat import may_have_gradient_hooks, owns_memory, version_of
+from .._patches import watching_gradients
 from ._in_place import Exchange
 
 # A smaller model is exchanged in one or two chunks, so there is nothing to overlap.
@@ -23,7 +24,7 @@ class EarlySending:
     """Sends a gradient as soon as it is computed, if it was final at that point in earlier backward passes.
 
     Reentrant activation checkpointing adds to the gradient of a shared parameter several times, and a hook
-    may modify a gradient. Such a script exchanges its gradients after the backward pass.
+    may read or modify a gradient. Such a script exchanges its gradients after the backward pass.
     """
 
     def __init__(self, is_enabled: bool) -> None:
@@ -63,7 +64,8 @@ class EarlySending:
             for index, parameter in enumerate(tensors)
         ]
         try:
-            run_backward()
+            with watching_gradients(backward.on_read):
+                run_backward()
         finally:
             for hook in hooks:
                 hook.remove()
@@ -73,7 +75,12 @@ class EarlySending:
                 f"the gradient of {names[min(changed)]} changed during backward() after it had been sent",
                 hint="pass `--no-overlap`, which sends the gradients after the backward pass",
             )
-        self._is_enabled = not changed
+        if any(index < backward.reads.get(id(parameter), 0) for index, parameter in enumerate(tensors)):
+            warn(
+                "a hook read a gradient while it was being averaged, so it saw undefined values in that step",
+                hint="pass `--no-overlap`, which sends the gradients after the backward pass",
+            )
+        self._is_enabled = not (changed or backward.reads)
         computed = backward.computed.keys() - unused
         self._observed.update(names[index] for index in computed)
         self._has_unused |= len(computed) < len(names)
@@ -91,13 +98,26 @@ class _Backward:
         self.computed = unused
         self.exchange: Exchange | None = None
         # Autograd calls hooks from one thread per device.
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
+        self._is_in_own_hook = False
+        # For the id of each parameter whose gradient the script has read, the gradients sent until then.
+        self.reads: dict[int, int] = {}
+
+    def on_read(self, parameter: torch.Tensor) -> None:
+        """Called when any code reads a parameter's `grad`."""
+        with self._lock:
+            if not self._is_in_own_hook:
+                self.reads[id(parameter)] = 0 if self.exchange is None else self.exchange.sent
 
     def on_gradient(self, index: int, parameter: torch.Tensor) -> None:
         """Sends the gradients that no longer wait for an earlier one."""
-        if parameter.grad is None:
-            return
         with self._lock:
+            self._is_in_own_hook = True
+            self._send_ready(index, parameter)
+            self._is_in_own_hook = False
+
+    def _send_ready(self, index: int, parameter: torch.Tensor) -> None:
+        if parameter.grad is not None:
             self.computed.setdefault(index, gradient_state(parameter))
             sent = ready = 0 if self.exchange is None else self.exchange.sent
             while ready in self.computed and self._may_send[ready]:
