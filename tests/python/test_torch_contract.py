@@ -119,6 +119,8 @@ def test_a_summed_loss_is_recognized(reduction):
 def test_sums_and_constant_factors_are_recognized():
     x = torch.ones(3, 2, requires_grad=True)
     assert [_compat.summed_shape(y.grad_fn) for y in (x.sum(), x.mean())] == [(3, 2), None]
+    means = x.mean(), nn.functional.mse_loss(x, 2 * x), x.sum()
+    assert [_compat.averaged_elements(y.grad_fn) for y in means] == [6, 6, None]
     results = [x + x, -x, 3 * x, x / 4, torch.tensor(2) * x, x * x, x * x.detach(), x.exp()]
     assert [_compat.constant_factor(y.grad_fn) for y in results] == [1, 1, 3, 0.25, 2, None, None, None]
 

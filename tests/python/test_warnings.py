@@ -77,7 +77,17 @@ TORCH_CASES = {
         "",
         "has class weights",
     ),
-    "summed by hand": ("loss_of = lambda x: model(x).square().sum() / 2\ntrain(join())", "", "is summed"),
+    "summed by hand": ("loss_of = lambda x: model(x).square().sum()\ntrain(join())", "", "is summed"),
+    "summed and scaled": (
+        "loader = DataLoader(torch.randn(24, 2), 4); loss_of = lambda x: 0.02 * model(x).sum()\ntrain(join())",
+        "",
+        "is summed",
+    ),
+    "mean over a selection": (
+        "loss_of = lambda x: model(x)[: 1 + windlass.rank()].mean()\ntrain(join())",
+        "",
+        "by another number",
+    ),
     "averaged by hand": (
         "loss_of = lambda x: model(x).sum() / len(x) + model[1].weight.abs().sum()\ntrain(join())",
         "",

@@ -94,7 +94,10 @@ fn quality(summary: &Summary, is_validated: bool) -> Rows {
 
 fn work(summary: &Summary) -> Rows {
     let if_any = |count: u64| (count > 0).then(|| grouped(count));
-    let with_rate = |count: u64, per_s: f64| Some(format!("{} ({per_s:.1}/s)", grouped(count)));
+    // The clock runs from the first update to the last, so a run with one update has no rate.
+    let with_rate = |count: u64, per_s: f64| {
+        Some(if per_s > 0.0 { format!("{} ({per_s:.1}/s)", grouped(count)) } else { grouped(count) })
+    };
     let abandoned =
         if_any(summary.rounds_abandoned).map(|count| format!(", {count} abandoned without a quorum"));
     let tallies = &summary.client_tallies;

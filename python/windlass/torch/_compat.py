@@ -78,6 +78,14 @@ def summed_shape(node: Any) -> tuple[int, ...] | None:
     return getattr(node, "_saved_self_sym_sizes", None) if node.name() == "SumBackward0" else None
 
 
+def averaged_elements(node: Any) -> int | None:
+    """Returns the number of elements, if an autograd node is a `mean()` or a loss function that takes one."""
+    if node.name() == "MeanBackward0":
+        return getattr(node, "_saved_self_sym_numel", None)
+    target = getattr(node, "_saved_target", None) if getattr(node, "_saved_reduction", None) == 1 else None
+    return None if target is None else int(target.numel())
+
+
 def constant_factor(node: Any) -> float | None:
     """Returns the factor of an autograd node that only adds its inputs, or scales one by a constant."""
     kind = node.name().partition("Backward")[0]

@@ -85,7 +85,9 @@ class Stream:
             self._is_common = self._compare_without_collectives(own, strategy, epoch)
         if self._is_common is False:
             warn(
-                "the workers read different streams of batches, so each trains on all of its own", hint=_HINT
+                "the workers read different streams of batches, so each trains on all of its own, and any "
+                "examples that they have in common count once for each worker",
+                hint=_HINT,
             )
 
     def _begin_alike(self, batches: list[Fingerprint]) -> bool:

@@ -16,11 +16,8 @@ from .._model._replica import TorchReplica
 from .._steps import Closure
 from ._early import EarlySending, gradient_state, has_changed
 from ._in_place import Exchange
-from ._loss import check_loss
+from ._loss import CHECKED_STEPS, LossCheck
 from ._training import Training
-
-# The loss is inspected in this many steps at the start of a training.
-_CHECKED_STEPS = 3
 
 
 class AverageTraining(Training):
@@ -34,6 +31,7 @@ class AverageTraining(Training):
     def __init__(self, strategy: Average, replica: TorchReplica) -> None:
         super().__init__(strategy, replica)
         self._structure = self._current_structure()
+        self._loss_check = LossCheck()
         # Activation checkpointing looks up rows during the backward pass, for which the client must be free.
         self._early = EarlySending(strategy.launcher.overlaps and not replica.tables)
         # The loaders that the latest batches came from, and whether a gradient has been computed on those.
@@ -74,7 +72,7 @@ class AverageTraining(Training):
         super().on_batch(loader, batch)
 
     def backward(self, run_backward: Callable[[], None], roots: Any, loss: float | None) -> None:
-        if self.strategy.progress.steps < _CHECKED_STEPS and self.strategy.launcher.size > 1:
+        if self.strategy.progress.steps < CHECKED_STEPS and self.strategy.launcher.size > 1:
             self._check_loss(roots)
         self._check_batches_are_known()
         self.strategy.prepare()
@@ -104,7 +102,8 @@ class AverageTraining(Training):
         progress, batches = self.strategy.progress, self._current_batches()
         is_even = batches and all(batch.is_even for batch in batches)
         key = f"{progress.training}:{progress.steps}:{batches[0].offset}" if is_even else None
-        check_loss(loss, self._weight(), {tuple(p.shape) for p in self.replica.parameters().values()}, key)
+        shapes = {tuple(parameter.shape) for parameter in self.replica.parameters().values()}
+        self._loss_check.run(loss, max(self._weight(), 1), shapes, key)
 
     def _check_batches_are_known(self) -> None:
         self._unused.clear()

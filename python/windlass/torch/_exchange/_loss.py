@@ -1,48 +1,76 @@
 """Warns about a loss that is not a mean over the examples, for which averaged gradients are not exact."""
 
 import itertools
+import math
+from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
 from ..._errors import warn
 from ..._runtime import _agreement
+from ..._runtime._launcher import world_size
 from .. import _compat
 
+# The loss is inspected in this many steps at the start of a training.
+CHECKED_STEPS = 3
 # A loss that is accumulated over time steps can have very many terms.
 _NODES_MAX = 64
 
+Factors = tuple[float, ...]
 
-def check_loss(loss: Any, examples: int, parameter_shapes: set[tuple[int, ...]], key: str | None) -> None:
-    """Call this before the backward pass. `key` names the step, if all workers' batches have one size."""
-    factors = []
-    for node, factor in itertools.islice(_terms(getattr(loss, "grad_fn", None)), _NODES_MAX):
-        shape = _compat.summed_shape(node)
-        # A sum over a parameter is a penalty, which is the same on all workers.
-        is_manual_sum = shape is not None and shape not in parameter_shapes
-        if _compat.is_summed(node) or is_manual_sum:
-            factors.append(factor)
-        is_over_batch = is_manual_sum and examples > 2 and (shape or ())[:1] == (examples,)
-        if _compat.is_summed(node) and factor == 1 or is_over_batch and factor in (0.5, 1):
+
+class LossCheck:
+    """Reads from the autograd graph how the loss reduces its batch."""
+
+    def __init__(self) -> None:
+        # How often a sum has had each factor. One that follows the batch, such as a token count, varies.
+        self._sum_factors = Counter[tuple[int, float]]()
+
+    def run(self, loss: Any, examples: int, parameter_shapes: set[tuple[int, ...]], key: str | None) -> None:
+        """Call this before the backward pass. `key` names the step, if all workers' batches have one size."""
+        element_weights = []
+        terms = itertools.islice(_terms(getattr(loss, "grad_fn", None)), _NODES_MAX)
+        for place, (node, factors) in enumerate(terms):
+            if _compat.has_unequal_weights(node):
+                warn(
+                    "the loss has class weights or ignores some targets, so each worker normalizes it by its "
+                    "own batch, as under DDP, and the gradient differs from that of the joined batch",
+                    hint=_agreement.NORMALIZE_HINT,
+                )
+            elif count := _compat.averaged_elements(node):
+                element_weights.append(math.prod(factors) / count)
+            elif _compat.is_summed(node):
+                element_weights.append(math.prod(factors))
+                self._check_sum(place, factors, examples)
+            # A sum over a parameter is a penalty, which is the same on all workers.
+            elif (shape := _compat.summed_shape(node)) and shape not in parameter_shapes:
+                factors += (abs(_compat.constant_factor(node.next_functions[0][0]) or 1),)
+                element_weights.append(math.prod(factors))
+                if examples > 1:
+                    self._check_sum(place, factors, examples)
+        if element_weights and key is not None:
+            _agreement.record("loss factors", key, element_weights)
+
+    def _check_sum(self, place: int, factors: Factors, examples: int) -> None:
+        divisors = [1 / (factor * examples) for factor in factors if factor != 1]
+        if world_size() in factors or any(math.isclose(d, round(d), rel_tol=1e-5) for d in divisors):
+            return
+        self._sum_factors[place, math.prod(factors)] += 1
+        if not divisors or self._sum_factors[place, math.prod(factors)] == CHECKED_STEPS:
             warn(
                 'the loss is summed over the batch, as with reduction="sum", but gradients are averaged over '
                 "the workers, so they are smaller than those of the joined batch",
-                hint="take the mean, or multiply the loss by windlass.world_size()",
+                hint="divide it by the batch size, or multiply it by windlass.world_size()",
             )
-        elif _compat.has_unequal_weights(node):
-            warn(
-                "the loss has class weights or ignores some targets, so each worker normalizes it by its own "
-                "batch, as under DDP, and the gradient differs from that of the joined batch",
-                hint=_agreement.NORMALIZE_HINT,
-            )
-    if factors and key is not None:
-        _agreement.record("loss factors", key, factors)
 
 
-def _terms(root: Any) -> Iterator[tuple[Any, float]]:
+def _terms(root: Any) -> Iterator[tuple[Any, Factors]]:
     """Yields the autograd nodes that the loss is a linear combination of, with their absolute factors."""
-    pending = [] if root is None else [(root, 1.0)]
+    pending: list[tuple[Any, Factors]] = [] if root is None else [(root, ())]
     while pending:
-        node, factor = pending.pop()
-        yield node, factor
+        node, factors = pending.pop()
+        yield node, factors
         if (own := _compat.constant_factor(node)) is not None:
-            pending += [(child, factor * abs(own)) for child, _ in node.next_functions if child is not None]
+            pending += [
+                (child, (*factors, abs(own))) for child, _ in node.next_functions if child is not None
+            ]
