@@ -92,6 +92,7 @@ def test_a_node_of_a_built_in_model_warns_if_its_command_is_for_another_run(work
     first.finish()
     errors = second.finish().stderr
     assert errors.count("warning:") == len(warnings) and all(warning in errors for warning in warnings)
+    assert (workspace.path / "node1" / command[0] / "complete").exists() == (not warnings)
 
 
 @pytest.mark.ci

@@ -79,7 +79,8 @@ TORCH_CASES = {
     ),
     "summed by hand": ("loss_of = lambda x: model(x).square().sum()\ntrain(join())", "", "is summed"),
     "summed and scaled": (
-        "loader = DataLoader(torch.randn(24, 2), 4); loss_of = lambda x: 0.02 * model(x).sum()\ntrain(join())",
+        "loader = DataLoader(torch.randn(24, 2), 4)\n"
+        "loss_of = lambda x: 0.02 * model(x).sum()\ntrain(join())",
         "",
         "is summed",
     ),
@@ -88,6 +89,7 @@ TORCH_CASES = {
         "",
         "by another number",
     ),
+    "RMSE": ("loss_of = lambda x: model(x).square().mean().sqrt()\ntrain(join())", "", "such as an RMSE"),
     "averaged by hand": (
         "loss_of = lambda x: model(x).sum() / len(x) + model[1].weight.abs().sum()\ntrain(join())",
         "",

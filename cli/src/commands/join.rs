@@ -55,7 +55,11 @@ pub(super) async fn run(flags: &JoinFlags, given: Given, started: SystemTime) ->
     check_target(&config, run, &node, &options)?;
     if node.rank.rank > 0 {
         launcher::follow(&config, run, &node, &options, &mut interrupts).await?;
-        return if is_remote { write_whole(run, COMPLETE_FILE, "") } else { Ok(()) };
+        // A command that has joined another run has not completed its own.
+        let joined = node.plan_copy.as_deref().and_then(|file| read_plan(file).ok());
+        let is_own =
+            joined.is_none_or(|plan| run.file_name() == Some(plan.name.as_ref()) || plan.is_federation());
+        return if is_remote && is_own { write_whole(run, COMPLETE_FILE, "") } else { Ok(()) };
     }
 
     shared::clear(run);

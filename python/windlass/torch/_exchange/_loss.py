@@ -2,7 +2,6 @@
 
 import itertools
 import math
-from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
@@ -23,8 +22,8 @@ class LossCheck:
     """Reads from the autograd graph how the loss reduces its batch."""
 
     def __init__(self) -> None:
-        # How often a sum has had each factor. One that follows the batch, such as a token count, varies.
-        self._sum_factors = Counter[tuple[int, float]]()
+        # The factors of each sum so far. One that follows the batch, such as a token count, varies.
+        self._sum_factors: dict[int, list[float]] = {}
 
     def run(self, loss: Any, examples: int, parameter_shapes: set[tuple[int, ...]], key: str | None) -> None:
         """Call this before the backward pass. `key` names the step, if all workers' batches have one size."""
@@ -36,6 +35,12 @@ class LossCheck:
                     "the loss has class weights or ignores some targets, so each worker normalizes it by its "
                     "own batch, as under DDP, and the gradient differs from that of the joined batch",
                     hint=_agreement.NORMALIZE_HINT,
+                )
+            elif _is_function_of_mean(node, parameter_shapes):
+                warn(
+                    "the loss is a nonlinear function of a mean over the batch, such as an RMSE, so its "
+                    "gradient differs from that of the joined batch, as it does under DDP",
+                    hint="to match a single process, train on the mean itself",
                 )
             elif count := _compat.averaged_elements(node):
                 element_weights.append(math.prod(factors) / count)
@@ -53,15 +58,24 @@ class LossCheck:
 
     def _check_sum(self, place: int, factors: Factors, examples: int) -> None:
         divisors = [1 / (factor * examples) for factor in factors if factor != 1]
+        seen = self._sum_factors.setdefault(place, [])
+        seen.append(math.prod(factors))
         if world_size() in factors or any(math.isclose(d, round(d), rel_tol=1e-5) for d in divisors):
             return
-        self._sum_factors[place, math.prod(factors)] += 1
-        if not divisors or self._sum_factors[place, math.prod(factors)] == CHECKED_STEPS:
+        if len(set(seen)) == 1 and (not divisors or len(seen) == CHECKED_STEPS):
             warn(
                 'the loss is summed over the batch, as with reduction="sum", but gradients are averaged over '
                 "the workers, so they are smaller than those of the joined batch",
                 hint="divide it by the batch size, or multiply it by windlass.world_size()",
             )
+
+
+def _is_function_of_mean(node: Any, parameter_shapes: set[tuple[int, ...]]) -> bool:
+    if not node.name().startswith(("SqrtBackward", "PowBackward0", "LogBackward", "Log10", "ExpBackward")):
+        return False
+    inner = itertools.islice(_terms(node.next_functions[0][0]), _NODES_MAX)
+    counts = {_compat.averaged_elements(term) for term, _ in inner}
+    return bool(counts - {None, *map(math.prod, parameter_shapes)})
 
 
 def _terms(root: Any) -> Iterator[tuple[Any, Factors]]:
