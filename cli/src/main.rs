@@ -1,7 +1,7 @@
 //! The `windlass` command, which launches, monitors and compares training runs.
 //!
 //! The modules are layers, each of which imports only later ones: `commands`, `dashboard`, `launcher`,
-//! `reporting`, `config`, `args`, `ui`, `evaluation`, `run_dir`, `error`.
+//! `hosts`, `reporting`, `config`, `args`, `ui`, `evaluation`, `run_dir`, `error`.
 
 mod args;
 mod commands;
@@ -9,6 +9,7 @@ mod config;
 mod dashboard;
 mod error;
 mod evaluation;
+mod hosts;
 mod launcher;
 mod reporting;
 mod run_dir;

@@ -19,9 +19,11 @@ use crate::computing::{Computed, Computing, Examples, threads};
 /// Pushes per second that emulated links allow, if the plan has any. Each worker's link carries this many
 /// bytes of a push up and of a pull down, both at once.
 pub fn links_pushes_per_s(plan: &Plan, up: f64, down: f64) -> Option<f64> {
-    let rate = plan.heterogeneity.link_rate?;
+    let (links, cluster) = (&plan.heterogeneity, &plan.cluster);
+    let ends = [(links.link_rate, cluster.workers), (links.server_link_rate, cluster.shard_servers())];
+    let bits_per_s = ends.into_iter().filter_map(|(rate, count)| Some(rate?.0 * u64::from(count))).min()?;
     let most = up.max(down);
-    (most > 0.0).then(|| f64::from(plan.cluster.workers) * rate.0 as f64 / 8.0 / most)
+    (most > 0.0).then(|| bits_per_s as f64 / 8.0 / most)
 }
 
 /// The time for measuring each of the costs.

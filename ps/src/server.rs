@@ -23,7 +23,7 @@ use crate::runtime::{FAREWELL, Interrupted, SILENCE_MAX};
 use crate::shard::update_pool::UpdatePool;
 
 /// The options of a server.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Options {
     /// The identity, which says which server it is.
     pub identity: Identity,
@@ -40,7 +40,7 @@ pub struct Options {
 }
 
 /// The role of a server in the run.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub enum ServerRole {
     /// Server 0, which also runs the coordinator.
     Coordinator {
@@ -81,7 +81,7 @@ pub async fn serve(
 /// # Errors
 /// Those of [`serve`].
 pub async fn serve_within(
-    options: Options,
+    mut options: Options,
     silence: Duration,
     ready: impl FnOnce(SocketAddr),
     interrupted: impl Future<Output = ()> + Send,
@@ -90,6 +90,9 @@ pub async fn serve_within(
     let limits = Limits { congestion_control, ..limits() };
     let endpoint = Endpoint::bind(options.listen, &options.identity, &limits).or_exit(Exit::Network)?;
     let address = endpoint.local_address().or_exit(Exit::Network)?;
+    if let Some(host) = options.advertise.as_deref().and_then(|advertised| advertised.strip_suffix(":0")) {
+        options.advertise = Some(format!("{host}:{}", address.port()));
+    }
     ready(address);
     serve_at(endpoint, address, options, silence, Box::pin(interrupted)).await
 }

@@ -160,7 +160,8 @@ impl Rows<'_> {
         let is_swept = self.comparison.sweep.as_ref().is_some_and(|sweep| sweep.flag == "lr");
         if self.all.len() > 1 && self.comparison.rate_choice == RateChoice::Script {
             warnings.push(
-                "The ranking rests on the script's own learning rate, which Windlass has not tuned for each mode."
+                "The ranking rests on the script's own learning rate, which Windlass has not tuned for each mode. To \
+                 tune it, pass `--lr auto`, and `{lr}` as an argument of the script."
                     .to_owned(),
             );
         } else if let Some(rows) =

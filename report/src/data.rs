@@ -125,7 +125,7 @@ pub enum SettingKind {
 /// The search for one row's learning rate.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Tuning {
-    /// The learning rates in ascending order, each with its validation accuracy unless the trial failed.
+    /// The learning rates in ascending order, each with its accuracy, unless the trial failed or has only a loss.
     pub trials: Vec<(f64, Option<f64>)>,
 }
 
@@ -149,6 +149,9 @@ pub enum RateChoice {
         grid: Vec<f64>,
         /// Examples that the choice was made on; they are not test examples.
         validation_examples: u64,
+        /// For a script, which of its metrics made the choice, in words.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        script_metric: Option<String>,
         /// Examples whose gradients the search computed.
         gradient_evaluations: u64,
         /// How long the search took.

@@ -28,6 +28,37 @@ pub(crate) fn tables(comparison: &Comparison) -> Vec<Table> {
         .collect()
 }
 
+/// The main results of every row, without notes.
+pub(crate) fn overview(comparison: &Comparison) -> Option<Table> {
+    let (all, is_loss) = (series(comparison), Measure::of(comparison) == Measure::Loss);
+    let headings = [
+        (if is_loss { "loss" } else { "accuracy" }, 0),
+        ("time to target", 0),
+        ("time", 0),
+        ("examples/s", 2),
+        ("traffic", 1),
+    ];
+    let cells = |one: &Series| {
+        vec![
+            match is_loss {
+                true => measured(Unit::Loss, one.at_end(|cost| cost.loss)),
+                false => measured(Unit::Share, one.at_end(|cost| cost.accuracy)),
+            },
+            comparison
+                .target
+                .map(|_| one.cost_to_target(Unit::Seconds, |cost| cost.seconds))
+                .unwrap_or_default(),
+            measured(Unit::Seconds, one.at_end(|cost| cost.seconds)),
+            measured(Unit::Count, throughput(one)),
+            measured(Unit::Bytes, one.at_end(Cost::wire_bytes)),
+        ]
+    };
+    let columns = columns(comparison, headings.map(|(heading, rank)| Column::right(heading, rank)));
+    let rows = all.iter().map(|one| row(one, cells(one))).collect();
+    (!all.is_empty())
+        .then(|| Table { title: "Summary", columns, rows, notes: Vec::new() }.without_empty_columns())
+}
+
 const INTERVALS: &str = "Results are means over seeds. ± gives the 95% confidence interval (Student's t) and is \
                          omitted for a single run.";
 

@@ -3,19 +3,14 @@
 use crate::conclusion::conclusion;
 use crate::data::Comparison;
 use crate::table::folded;
-use crate::tables::tables;
+use crate::tables::{overview, tables};
 use crate::words::{facts, findings};
 
-/// The conclusion, the warnings, the tables and the facts, on lines of at most `width` characters.
+/// The details, followed by the answer, which stays on the screen. Lines have at most `width` characters.
 ///
 /// Below about 60 columns even folded cells may stick out.
 pub fn terminal(comparison: &Comparison, width: usize) -> String {
-    let mut parts = vec![folded(&comparison.title, width).join("\n") + "\n"];
-    parts.push(conclusion(comparison).iter().map(|sentence| hanging("- ", sentence, width)).collect());
-    if !comparison.warnings.is_empty() {
-        parts.push(comparison.warnings.iter().map(|warning| hanging("warning: ", warning, width)).collect());
-    }
-    parts.extend(tables(comparison).iter().map(|table| table.text(width)));
+    let mut parts = Vec::from_iter(tables(comparison).iter().map(|table| table.text(width)));
     parts.push(findings(comparison).iter().map(|finding| hanging("- ", finding, width)).collect());
     let facts = facts(comparison);
     let longest = facts.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
@@ -23,6 +18,12 @@ pub fn terminal(comparison: &Comparison, width: usize) -> String {
         facts.iter().map(|(name, value)| hanging(&format!("{name:longest$}  "), value, width)).collect(),
     );
     parts.push(format!("Command:  {}\n", comparison.command));
+    parts.push(folded(&comparison.title, width).join("\n") + "\n");
+    parts.extend(overview(comparison).map(|table| table.text(width)));
+    parts.push(conclusion(comparison).iter().map(|sentence| hanging("- ", sentence, width)).collect());
+    if !comparison.warnings.is_empty() {
+        parts.push(comparison.warnings.iter().map(|warning| hanging("warning: ", warning, width)).collect());
+    }
     parts.join("\n")
 }
 

@@ -81,7 +81,13 @@ fn budget(comparison: &Comparison) -> String {
     };
     match comparison.budget_examples {
         Some(examples) => format!("{} per run ({epochs})", counted(examples, "example")),
-        None if comparison.rate_choice == RateChoice::Script => "set by the script".to_owned(),
+        None if matches!(
+            comparison.rate_choice,
+            RateChoice::Script | RateChoice::Auto { script_metric: Some(_), .. }
+        ) =>
+        {
+            "set by the script".to_owned()
+        }
         None => String::new(),
     }
 }
@@ -91,14 +97,16 @@ fn rate_choice(choice: &RateChoice) -> String {
         RateChoice::Common { rate } => format!("{} for all modes", short(*rate)),
         RateChoice::PerMode => String::new(),
         RateChoice::Script => "set by the script".to_owned(),
-        RateChoice::Auto { grid, validation_examples, gradient_evaluations, seconds } => format!(
-            "tuned where marked, over {} on {}; the search took {} examples and {}, which the results do not \
+        RateChoice::Auto { grid, validation_examples, script_metric, gradient_evaluations, seconds } => {
+            format!(
+                "tuned where marked, over {} on {}; the search took {} examples and {}, which the results do not \
              include",
-            grid.iter().map(|rate| short(*rate)).collect::<Vec<_>>().join(", "),
-            counted(*validation_examples, "validation example"),
-            grouped(*gradient_evaluations),
-            single(Unit::Seconds, *seconds)
-        ),
+                grid.iter().map(|rate| short(*rate)).collect::<Vec<_>>().join(", "),
+                script_metric.clone().unwrap_or_else(|| counted(*validation_examples, "validation example")),
+                grouped(*gradient_evaluations),
+                single(Unit::Seconds, *seconds)
+            )
+        }
     }
 }
 

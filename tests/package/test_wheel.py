@@ -75,7 +75,7 @@ def test_the_pytorch_example_trains_from_the_wheel_outside_the_clone(wheel, tmp_
     version, location = run("python", "-c", report).splitlines()
     assert version == VERSION and Path(location).is_relative_to(venv)
     for program in PROGRAMS:
-        assert run(program, "--version").split()[-1] == VERSION
+        assert run(program, "--version").split()[1:3] == [VERSION, "(build"]
 
     run("windlass", "train", "--workers", "2", "--run-dir", "run", "--", "python", "train.py")
     summary = json.loads((tmp_path / "run/summary.json").read_text())

@@ -173,3 +173,12 @@ def test_a_curve_ends_with_the_final_model(workspace):
             == run["at_end"]["loss"]
             == workspace.summary(run["directory"])["test_loss"]
         )
+
+
+@pytest.mark.parametrize("flag", ["--link-latency 100ms", "--server-link-rate 10mbit"])
+def test_emulated_links_bound_the_time_of_a_step(workspace, flag):
+    # Four gradients of 31,400 bytes also take 100 ms on the server's link.
+    command = f"windlass train --model softmax --workers 4 --servers 1 --epochs 0.05 --run-dir run {flag}"
+    workspace.run(*command.split())
+    summary = workspace.summary()
+    assert summary["training_s"] > 0.1 * (summary["steps"] - 1) > 0.9

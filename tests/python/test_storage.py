@@ -68,17 +68,11 @@ def test_the_coordinator_is_not_silent_while_it_writes_the_final_model(workspace
     np.testing.assert_array_equal(workspace.model()["w"], 2)
 
 
-def test_a_server_that_cannot_see_the_initial_checkpoint_ends_the_run_with_the_remedy(workspace):
-    first, second = without_shared_storage(workspace, "--", *workspace.write(SCRIPT))
-    assert "a location that all servers share" in first.finish(5).stderr
-    assert second.finish(None).returncode
-
-
-def test_a_checkpoint_whose_files_are_on_different_nodes_fails(workspace):
-    flags = "--epochs 1000 --checkpoint-every 10steps".split()
-    first, _ = without_shared_storage(workspace, *flags)
-    first.until(lambda: "a location that all servers share" in first.output)
-    assert not workspace.events("checkpoint")
+def test_a_server_that_cannot_see_the_checkpoints_gets_them_from_server_0(workspace):
+    for node in without_shared_storage(workspace, "--", *workspace.write(SCRIPT)):
+        node.finish()
+    np.testing.assert_array_equal(workspace.model()["w"], 2)
+    assert not list(workspace.path.glob("node-1/**/shard-*"))
 
 
 def without_shared_storage(workspace, *arguments):

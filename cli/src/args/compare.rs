@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use windlass_common::duration;
 
+use super::hosts::HostFlags;
 use super::mode::ModeSpec;
 use super::training::TrainingFlags;
 use super::values;
@@ -46,7 +47,8 @@ pub(crate) struct CompareFlags {
     pub(crate) server_lr: Option<f64>,
     /// Learning rates that --lr auto tries [default: 0.464, 1, 2.15 and 4.64 times the default of --lr]
     ///
-    /// If the best one is at either end, the grid is extended, up to three times.
+    /// If the best one is at either end, the grid is extended, up to three times. For a script, the default is 0.001,
+    /// 0.01 and 0.1, followed by 0.316 and 3.16 times the best of them.
     #[arg(long, value_name = "LR,...", value_delimiter = ',', value_parser = values::positive_lr)]
     pub(crate) grid: Vec<f64>,
     /// Epochs per trial of --lr auto [default: a quarter of the budget, but at least one epoch of it]
@@ -76,6 +78,8 @@ pub(crate) struct CompareFlags {
     pub(crate) out: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) training: TrainingFlags,
+    #[command(flatten)]
+    pub(crate) remote: HostFlags,
 }
 
 /// The value of `--vary`.

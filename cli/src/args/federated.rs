@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use windlass_common::duration;
-use windlass_common::plan::{Aggregate, LinkRate, Partition, Sampler, SlowPattern, StepTime};
+use windlass_common::plan::{Aggregate, LinkLatency, LinkRate, Partition, Sampler, SlowPattern, StepTime};
 
 use super::values;
 
@@ -146,6 +146,12 @@ pub(crate) struct EmulationFlags {
     /// Bandwidth of each worker's link in each direction, such as 100mbit [default: unlimited]
     #[arg(long, value_name = "RATE")]
     pub(crate) link_rate: Option<LinkRate>,
+    /// Bandwidth of each server's link in each direction, which all workers share [default: unlimited]
+    #[arg(long, value_name = "RATE")]
+    pub(crate) server_link_rate: Option<LinkRate>,
+    /// Round-trip time between a worker and the servers, such as 40ms [default: none]
+    #[arg(long, value_name = "TIME")]
+    pub(crate) link_latency: Option<LinkLatency>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

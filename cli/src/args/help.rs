@@ -11,12 +11,12 @@ use super::study::{SERVE_CHANGEABLE, SERVE_FIXED, is_listed};
 const SHORT_HELP: [(&str, &str); 7] = [
     (
         "train",
-        "model data label-column mode workers servers epochs batch-size lr optimizer clients partition rounds resume run-dir target dashboard",
+        "model data label-column mode workers servers epochs batch-size lr optimizer clients partition rounds resume run-dir target dashboard hosts",
     ),
     ("join", "host coordinator identity model data mode workers servers epochs batch-size lr"),
     (
         "compare",
-        "modes target vary seeds out model data workers epochs batch-size lr clients partition step-time",
+        "modes target vary seeds out model data workers epochs batch-size lr clients partition step-time hosts",
     ),
     (
         "serve",
@@ -35,6 +35,7 @@ const EXAMPLES: [(&str, &str); 22] = [
          windlass train --data wine.csv --epochs 50
          windlass train --mode fedavg --clients 100 --partition shards:2
          windlass train --mode async --workers 4 -- python train.py
+         windlass train --hosts vm0,vm1,vm2 -- python train.py
          windlass train --resume runs/2nn-sync-1 --epochs 16",
     ),
     (
@@ -172,6 +173,7 @@ fn adapt(command: &str, flag: Arg) -> Arg {
         ("join", "rejoin_timeout") => flag.default_value("5min"),
         ("join", "workers") => described(flag, "Number of ranks [default: from srun or mpirun]"),
         ("join", "servers") => described(flag, "Number of ranks that also host a server [default: up to 2]"),
+        ("join" | "flower", "hosts" | "hostfile" | "remote_setup" | "remote_dir" | "env") => flag.hide(true),
         ("join", "resume" | "run_dir" | "name") => flag.hide(true),
         ("serve", "mode") => described(flag.default_value("fedavg"), "fedavg or fedbuff [default: fedavg]"),
         ("serve", "rounds") => described(flag, "Number of rounds, or of server steps in fedbuff; raise it to extend a study"),
@@ -199,7 +201,8 @@ fn adapt(command: &str, flag: Arg) -> Arg {
             .long_help(
                 "Learning rate, or auto to tune it for each mode [default: 0.1 for sgd]\n\nIn federated modes, this \
                  is the learning rate of the clients, who use sgd. In the others, the default is 0.01 for momentum, \
-                 nesterov and adagrad, and 0.001 for rmsprop, adam and adamw, for any number of workers.",
+                 nesterov and adagrad, and 0.001 for rmsprop, adam and adamw, for any number of workers. For a \
+                 script, the value replaces {lr} in its arguments.",
             ),
         ("compare", "local_lr") => described(flag, "Learning rate of the clients [default: --lr]"),
         ("compare", "batch_size") => {

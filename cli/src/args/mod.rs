@@ -6,6 +6,7 @@ mod federated;
 mod files;
 mod given;
 mod help;
+mod hosts;
 mod mode;
 mod monitor;
 mod run;
@@ -17,7 +18,7 @@ use std::ffi::OsString;
 
 use clap::{ArgAction, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 
-pub(crate) use compare::{CompareFlags, ModeSetting, Paper, ReportFlags, ReproduceFlags, Rows};
+pub(crate) use compare::{CompareFlags, ModeSetting, Paper, ReportFlags, ReproduceFlags, Rows, Vary};
 pub(crate) use data::{DecimalFlag, MissingFlag, ScaleFlag};
 pub(crate) use federated::{HostingFlag, StragglerWorkFlag, WeightingFlag};
 pub(crate) use files::{
@@ -25,6 +26,7 @@ pub(crate) use files::{
     RecommendFlags, VerifyFlags,
 };
 pub(crate) use given::Given;
+pub(crate) use hosts::{HostFlags, HostSpec};
 pub(crate) use mode::{ModeName, ModeSpec};
 pub(crate) use monitor::{DashboardFlags, DrainFlags, RunFlags, TopFlags, WatchFlags};
 pub(crate) use run::{BenchCommand, FlowerFlags, JoinFlags, LogFlag, PlanFlags, SourceFlags, TrainFlags};
@@ -37,7 +39,7 @@ pub(crate) use values::{LearningRate, OrInf};
 
 /// Distributed and federated training on sharded parameter servers
 #[derive(Debug, Parser)]
-#[command(name = "windlass", version, max_term_width = 110)]
+#[command(name = "windlass", version, long_version = env!("WINDLASS_VERSION"), max_term_width = 110)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -45,7 +47,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Train a built-in model or a script on this machine
+    /// Train a built-in model or a script, on this machine or through SSH
     ///
     /// Starts parameter servers and workers on free ports, shows the progress, and evaluates the model.
     Train(Box<TrainFlags>),
@@ -111,6 +113,9 @@ pub(crate) enum Command {
     /// Measure this machine's peak training throughput
     #[command(subcommand)]
     Bench(BenchCommand),
+    /// Serve a command with --hosts, which starts this through SSH
+    #[command(hide = true)]
+    Node,
     /// Print a completion script for a shell
     Completions {
         /// The shell to generate the script for

@@ -7,6 +7,7 @@ use windlass_common::duration;
 use windlass_common::plan::{Checkpoints, Every, SERVERS_MAX};
 use windlass_transport::CongestionControl;
 
+use super::hosts::HostFlags;
 use super::training::TrainingFlags;
 use super::values;
 
@@ -96,6 +97,8 @@ pub(crate) struct TrainFlags {
     /// gs:// and az:// work too. A resumed run uses its earlier location by default.
     #[arg(long, value_name = "LOCATION", help_heading = "Checkpoints")]
     pub(crate) checkpoints: Option<String>,
+    #[command(flatten)]
+    pub(crate) remote: HostFlags,
 }
 
 /// `windlass join`
@@ -111,7 +114,7 @@ pub(crate) struct JoinFlags {
     pub(crate) host: Option<String>,
     /// Address of rank 0, if the nodes share no directory
     ///
-    /// Each node then has its own RUN directory, and its server listens on this port.
+    /// Each node then has its own RUN directory, and its server listens on this port, or on the next free one.
     #[arg(long, value_name = "HOST:PORT", help_heading = "Nodes", requires = "identity")]
     pub(crate) coordinator: Option<String>,
     /// Identity file or directory, if the nodes share no directory
@@ -120,6 +123,12 @@ pub(crate) struct JoinFlags {
     /// node's files. Rank 0 also needs observer.pem.
     #[arg(long, value_name = "PATH", help_heading = "Nodes", requires = "coordinator")]
     pub(crate) identity: Vec<PathBuf>,
+    /// Name or address at which other nodes reach this rank's server [default: as rank 0 sees it]
+    #[arg(long, value_name = "HOST", help_heading = "Nodes")]
+    pub(crate) advertise: Option<String>,
+    /// Exit with code 7 instead of 5 if training diverges, so that a scheduler does not retry
+    #[arg(long, help_heading = "Nodes")]
+    pub(crate) no_retry_on_divergence: bool,
     /// Make the last N ranks servers without a worker
     ///
     /// Each worker then sends and receives one copy of the model per step, however many workers there are.

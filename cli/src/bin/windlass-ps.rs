@@ -1,6 +1,6 @@
 //! The `windlass-ps` command: one parameter server.
 
-use std::io::Write;
+use std::io::{ErrorKind, Write};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -9,19 +9,19 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::{Parser, ValueEnum};
 use windlass_common::duration;
-use windlass_common::exit::{self, Exit};
+use windlass_common::exit::{self, Exit, FailureKind};
 use windlass_common::ids::ServerId;
 use windlass_common::plan::Plan;
 use windlass_process::{Failure, OrExit, interrupted, log_to_stderr, report, settle};
 use windlass_ps::{MODEL_FILE, Options, ServerRole, has_begun, serve};
-use windlass_transport::{Identity, Role};
+use windlass_transport::{Identity, Role, TransportError};
 
 /// Run one parameter server, which holds a part of the model and applies the workers' pushes
 ///
 /// Server 0 coordinates the run and needs --plan. Every other server needs --coordinator. If you pass both, all
 /// servers can use the same command. They may start in any order.
 #[derive(Debug, Parser)]
-#[command(name = "windlass-ps", version, max_term_width = 110, after_long_help = exit::HELP)]
+#[command(name = "windlass-ps", version, long_version = env!("WINDLASS_VERSION"), max_term_width = 110, after_long_help = exit::HELP)]
 struct Flags {
     /// Identity file from `windlass identities` [default: the PEM text in WINDLASS_IDENTITY]
     #[arg(long, value_name = "FILE")]
@@ -39,7 +39,12 @@ struct Flags {
     /// Port 0 picks a free port. The first line of output reports the address.
     #[arg(long, value_name = "HOST:PORT", default_value = "0.0.0.0:7171", value_parser = windlass_process::listen_address)]
     listen: SocketAddr,
+    /// Number of consecutive ports to try, if that of --listen is in use
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
+    ports: u16,
     /// Address at which workers reach this server [default: its source address and listening port]
+    ///
+    /// Port 0 stands for the listening port.
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Option<String>,
     /// Output directory of server 0 [default: runs/NAME]
@@ -66,6 +71,9 @@ struct Flags {
     /// Exit when standard input closes, for example because the parent process has died
     #[arg(long)]
     exit_with_stdin: bool,
+    /// Exit with code 7 instead of 5 if training diverges, so that a scheduler does not retry
+    #[arg(long)]
+    no_retry_on_divergence: bool,
 }
 
 /// When to resume the run in the run directory.
@@ -113,7 +121,7 @@ fn run(flags: Flags) -> Result<(), Failure> {
         (None, Some(coordinator)) => ServerRole::Shards { coordinator },
         (None, None) => unreachable!("one of --plan and --coordinator is required"),
     };
-    let options = Options {
+    let mut options = Options {
         identity,
         listen: flags.listen,
         advertise,
@@ -131,6 +139,23 @@ fn run(flags: Flags) -> Result<(), Failure> {
             // The parent may have closed the pipe, which is no reason to stop.
             let _ = writeln!(std::io::stdout(), "listening on {address}");
         };
-        serve(options, ready, interrupted(flags.exit_with_stdin)).await
+        let last_port = flags.listen.port().saturating_add(flags.ports - 1);
+        loop {
+            match serve(options.clone(), ready, interrupted(flags.exit_with_stdin)).await {
+                Err(failure) if is_port_in_use(&failure) && options.listen.port() < last_port => {
+                    options.listen.set_port(options.listen.port() + 1);
+                }
+                Err(failure)
+                    if flags.no_retry_on_divergence && failure.kind == Some(FailureKind::Diverged) =>
+                {
+                    return Err(Failure { exit: Exit::Repeats, ..failure });
+                }
+                result => return result,
+            }
+        }
     })
+}
+
+fn is_port_in_use(failure: &Failure) -> bool {
+    matches!(failure.error.downcast_ref(), Some(TransportError::Bind { source, .. }) if source.kind() == ErrorKind::AddrInUse)
 }

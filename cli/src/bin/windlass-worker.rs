@@ -20,7 +20,7 @@ use windlass_worker::training::{TrainingOptions, train, train_and_fetch};
 ///
 /// The worker receives the plan from server 0, and may start before it.
 #[derive(Debug, Parser)]
-#[command(name = "windlass-worker", version, max_term_width = 110, after_long_help = exit::HELP)]
+#[command(name = "windlass-worker", version, long_version = env!("WINDLASS_VERSION"), max_term_width = 110, after_long_help = exit::HELP)]
 struct Flags {
     /// Identity file from `windlass identities` [default: the PEM text in WINDLASS_IDENTITY]
     #[arg(long, value_name = "FILE")]

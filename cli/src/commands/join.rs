@@ -1,17 +1,18 @@
 //! Takes part in a run on several nodes: rank 0 launches or resumes it, and the other ranks follow.
 
+use std::net::Ipv6Addr;
 use std::path::Path;
 use std::time::SystemTime;
 
-use windlass_common::exit::Exit;
+use windlass_common::exit::{Exit, FailureKind};
 use windlass_transport::CongestionControl;
 
-use super::train;
+use super::{hosted, train};
 use crate::args::{Given, JoinFlags};
 use crate::config::RunConfig;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::dataset::is_built_in;
-use crate::launcher::rendezvous::{Node, Rank, Rendezvous, shared};
+use crate::launcher::rendezvous::{Node, Rank, Rendezvous, notices, shared};
 use crate::launcher::signals::Interrupts;
 use crate::launcher::{self, LaunchOptions, Start, identities};
 use crate::run_dir::aborted_start;
@@ -24,6 +25,13 @@ pub(super) async fn run(flags: &JoinFlags, given: Given, started: SystemTime) ->
         return Err(Failure::usage(format!("`join` does not take `--{flag}`"))
             .with_hint("RUN names the run, and repeating the command resumes it"));
     }
+    hosted::reject(&flags.train.remote, "join")?;
+    if let Some(address) =
+        flags.advertise.as_ref().filter(|host| host.contains(':') && host.parse::<Ipv6Addr>().is_err())
+    {
+        return Err(Failure::usage(format!("invalid `--advertise {address}`"))
+            .with_hint("pass a name or an address without a port"));
+    }
     let mut interrupts = Interrupts::listen()?;
     let config = RunConfig::new(&flags.train.source, given)?.with_init_from(flags.train.init_from.clone());
     let config = config.with_server_nodes(flags.server_nodes.unwrap_or(0));
@@ -34,8 +42,15 @@ pub(super) async fn run(flags: &JoinFlags, given: Given, started: SystemTime) ->
     let rendezvous = Rendezvous::new(flags.coordinator.as_deref(), &flags.identity, flags.host.as_deref())?;
     let congestion_control =
         flags.congestion_control.map_or_else(CongestionControl::from_environment, Ok).or_exit(Exit::Usage)?;
-    let (mut node, run) =
-        (Node { rendezvous, rank, server_nodes, congestion_control, plan_copy: None }, flags.run.as_path());
+    let directory = tempfile::Builder::new()
+        .prefix("windlass-")
+        .tempdir()
+        .or_fail(Exit::System, "could not create a temporary directory")?;
+    let (advertise, notices) = (flags.advertise.clone(), directory.path().to_owned());
+    let (node, run) = (
+        Node { rendezvous, rank, server_nodes, congestion_control, advertise, notices },
+        flags.run.as_path(),
+    );
     if run.join(MODEL_FILE).exists() {
         return report_complete(&config, run, &node);
     }
@@ -47,19 +62,13 @@ pub(super) async fn run(flags: &JoinFlags, given: Given, started: SystemTime) ->
             "{run} is complete\nTo join a new run of this name, remove that directory on every node.\n"
         ));
     }
-    let plan_copy = is_remote.then(tempfile::NamedTempFile::new).transpose();
-    let plan_copy = plan_copy.or_fail(Exit::System, "could not create a temporary file")?;
-    node.plan_copy = plan_copy.as_ref().map(|file| file.path().to_owned());
     let options =
         LaunchOptions { node: Some(node.clone()), ..LaunchOptions::from_flags(&flags.train, started) };
-    check_target(&config, run, &node, &options)?;
     if node.rank.rank > 0 {
-        launcher::follow(&config, run, &node, &options, &mut interrupts).await?;
-        // A command that has joined another run has not completed its own.
-        let joined = node.plan_copy.as_deref().and_then(|file| read_plan(file).ok());
-        let is_own =
-            joined.is_none_or(|plan| run.file_name() == Some(plan.name.as_ref()) || plan.is_federation());
-        return if is_remote && is_own { write_whole(run, COMPLETE_FILE, "") } else { Ok(()) };
+        let following = launcher::follow(&config, run, &node, &options, &mut interrupts);
+        notices::show_during(&node, &config, run, following).await?;
+        let is_complete = is_remote && !notices::has_joined_other_run(&node, run);
+        return if is_complete { write_whole(run, COMPLETE_FILE, "") } else { Ok(()) };
     }
 
     shared::clear(run);
@@ -67,12 +76,15 @@ pub(super) async fn run(flags: &JoinFlags, given: Given, started: SystemTime) ->
         true => Start::Resume(run.to_owned()),
         false => Start::New { name: None, directory: Some(run.to_owned()) },
     };
-    let Err(failure) = train::launch(&config, start, options, flags.train.dashboard, &mut interrupts).await
-    else {
+    let training = train::launch(&config, start, options, flags.train.dashboard, &mut interrupts);
+    let Err(failure) = notices::show_during(&node, &config, run, training).await else {
         identities::unshare(run);
         return Ok(());
     };
-    let failure = shared::mark_if_permanent(failure, run);
+    let mut failure = shared::mark_if_permanent(failure, run);
+    if flags.no_retry_on_divergence && failure.kind == Some(FailureKind::Diverged) {
+        failure.exit = Exit::Repeats;
+    }
     if node.shares_directory() {
         shared::record_failure(run, node.rank.launch_id.as_deref(), &failure);
     }
@@ -93,12 +105,4 @@ fn report_complete(config: &RunConfig, directory: &Path, node: &Node) -> Outcome
         (0, false) => print(&format!("{run} is complete\n")),
         _ => Ok(()),
     }
-}
-
-/// Lets every rank reject `--target` at once. For a script, only rank 0 can, once it knows the strategy.
-fn check_target(config: &RunConfig, run: &Path, node: &Node, options: &LaunchOptions) -> Outcome<()> {
-    if options.target.is_none() || node.shares_directory() || config.workload.script().is_some() {
-        return Ok(());
-    }
-    node.check_target(&read_plan(&run.join(PLAN_FILE)).or_else(|_| config.draft("run"))?)
 }

@@ -8,6 +8,7 @@ mod dashboard;
 mod describe;
 mod drain;
 mod eval;
+mod hosted;
 mod identities;
 mod join;
 mod members;
@@ -34,13 +35,27 @@ use crate::error::{OrExit, Outcome};
 pub(crate) fn run(command: Command, given: Given, started: SystemTime) -> Outcome<()> {
     match command {
         Command::Train(flags) => {
-            on_runtime(train::run(RunConfig::new(&flags.source, given)?, &flags, started))
+            train::check_directory_is_free(&flags)?;
+            let train = async |cluster| {
+                train::run(RunConfig::new(&flags.source, given.clone())?, &flags, cluster, started).await
+            };
+            on_runtime(hosted::run(&flags.remote, &given, (None, &flags.source.training.command), train))
         }
         Command::Flower(flags) => {
-            on_runtime(train::run(RunConfig::for_flower(&flags, &given)?, &flags.train, started))
+            hosted::reject(&flags.train.remote, "flower")?;
+            on_runtime(train::run(RunConfig::for_flower(&flags, &given)?, &flags.train, None, started))
         }
         Command::Join(flags) => on_runtime(join::run(&flags, given, started)),
-        Command::Compare(flags) => on_runtime(compare::run(*flags, given)),
+        Command::Compare(flags) => {
+            let compare = async |cluster| compare::run((*flags).clone(), given.clone(), cluster).await;
+            on_runtime(hosted::run(
+                &flags.remote,
+                &given,
+                (flags.vary.as_ref(), &flags.training.command),
+                compare,
+            ))
+        }
+        Command::Node => on_runtime(crate::hosts::agent::serve()),
         Command::Describe(flags) => on_runtime(describe::run(flags)),
         Command::Serve(flags) => on_runtime(serve::run(*flags, given)),
         Command::Invite(flags) => members::invite(&flags),

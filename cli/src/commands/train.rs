@@ -2,6 +2,7 @@
 
 use std::net::Ipv4Addr;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use windlass_common::optimizer::{Momentum, Optimizer};
@@ -13,9 +14,10 @@ use crate::config::{RunConfig, warn_if_never_evaluated};
 use crate::dashboard;
 use crate::error::Outcome;
 use crate::evaluation::dataset::is_built_in;
+use crate::hosts::Cluster;
 use crate::launcher::signals::Interrupts;
 use crate::launcher::{self, LaunchOptions, Start, limit};
-use crate::run_dir::{BEST_FILE, PLAN_FILE};
+use crate::run_dir::{BEST_FILE, PLAN_FILE, RunLocation};
 use crate::ui::format::{counted, percent, time};
 use crate::ui::summary::{format_summary, overrun_warning};
 use crate::ui::{print, remark, shell};
@@ -24,14 +26,28 @@ use crate::ui::{print, remark, shell};
 const OUTER_STEPS_MIN: u64 = 100;
 
 /// Runs `windlass train` or `windlass flower`.
-pub(super) async fn run(config: RunConfig, flags: &TrainFlags, started: SystemTime) -> Outcome<()> {
+pub(super) async fn run(
+    mut config: RunConfig,
+    flags: &TrainFlags,
+    cluster: Option<Arc<Cluster>>,
+    started: SystemTime,
+) -> Outcome<()> {
     let start = match &flags.resume {
         Some(directory) => Start::Resume(directory.clone()),
         None => Start::New { name: flags.source.name.clone(), directory: flags.run_dir.clone() },
     };
-    let (config, options) =
-        (config.with_init_from(flags.init_from.clone()), LaunchOptions::from_flags(flags, started));
+    config.slots = cluster.iter().flat_map(|cluster| cluster.slots()).collect();
+    let config = config.with_init_from(flags.init_from.clone());
+    let options = LaunchOptions { cluster, ..LaunchOptions::from_flags(flags, started) };
     launch(&config, start, options, flags.dashboard, &mut Interrupts::listen()?).await
+}
+
+/// The first host cannot see that a run on this machine has the directory to which its results would be copied.
+pub(super) fn check_directory_is_free(flags: &TrainFlags) -> Outcome<()> {
+    if !flags.remote.are_given() || flags.resume.is_some() || Cluster::is_leader() {
+        return Ok(());
+    }
+    RunLocation::new(flags.source.name.as_deref(), flags.run_dir.as_deref(), "")?.check_is_free()
 }
 
 /// Prepares and executes a run, and prints its summary.
@@ -46,7 +62,7 @@ pub(super) async fn launch(
     // A command that names its run directory cannot be repeated as it is, because the directory is then taken.
     let is_repeatable = matches!(start, Start::New { name: None, directory: None });
     let is_resumed = matches!(start, Start::Resume(_));
-    let target = options.target_argument();
+    let (has_target, unstored) = (options.target.is_some(), options.unstored_arguments());
     let run = launcher::prepare(config, start, options, interrupts).await?;
     let (plan, directory) = (run.planned.plan.clone(), run.directory.clone());
     if let Some(line) = describe_strategy(&plan).filter(|_| !is_quiet) {
@@ -67,7 +83,7 @@ pub(super) async fn launch(
         warn_if_never_evaluated(config.settings.optimization.evaluate_every, length);
     }
     let lacks_accuracy = summary.launcher.evaluations.iter().all(|found| found.metrics.accuracy.is_none());
-    let unused_target = (!target.is_empty() && lacks_accuracy)
+    let unused_target = (has_target && lacks_accuracy)
         .then(|| "--target had no effect, because the script's `evaluate` reported no accuracy".to_owned());
     for warning in
         [overrun_warning(&summary), momentum_warning(&plan, &summary), unused_target].into_iter().flatten()
@@ -85,7 +101,7 @@ pub(super) async fn launch(
         // A plan does not contain a script's initial parameters.
         Some(_) => is_repeatable.then(shell::own_command_line),
         // Nor does it record how a resumed run began.
-        None => (!is_resumed).then(|| repeat_from_plan(config, &directory, &target)),
+        None => (!is_resumed).then(|| repeat_from_plan(config, &directory, &unstored)),
     };
     let (table, next_steps) =
         (format_summary(&summary, plan.data.validation > 0), next_steps(&plan, &directory, &summary, repeat));
@@ -123,17 +139,18 @@ fn describe_strategy(plan: &Plan) -> Option<String> {
     Some(format!("strategy: share=\"{share}\" ({description})"))
 }
 
-/// The command that repeats a run which is not a script. `target` is its `--target` flag, if any.
-fn repeat_from_plan(config: &RunConfig, directory: &Path, target: &str) -> String {
+/// The command that repeats a run which is not a script. `flags` are those that its plan does not store.
+fn repeat_from_plan(config: &RunConfig, directory: &Path, flags: &str) -> String {
     let init_from = config.init_from.as_deref().map(|model| format!(" --init-from {}", shell::path(model)));
     let (plan_file, workload) = (shell::path(&directory.join(PLAN_FILE)), config.workload.arguments());
-    format!("windlass train --plan {plan_file}{}{target}{workload}", init_from.unwrap_or_default())
+    format!("windlass train --plan {plan_file}{}{flags}{workload}", init_from.unwrap_or_default())
 }
 
 /// Where the results are, and the commands that are likely to be useful next.
 fn next_steps(plan: &Plan, directory: &Path, summary: &Summary, repeat: Option<String>) -> String {
     let (run, plan_file) = (shell::path(directory), shell::path(&directory.join(PLAN_FILE)));
-    let lacks_limit = summary.launcher.limit.is_none() && limit::is_measurable(plan);
+    let lacks_limit =
+        summary.launcher.limit.is_none() && summary.launcher.hosts.is_empty() && limit::is_measurable(plan);
     let lines = [
         ("Run directory:", Some(run.clone())),
         ("Best model:", best_model(directory, summary)),

@@ -21,6 +21,11 @@ const CLIENTS: u32 = 100;
 const SCRIPT_EVALUATIONS_PER_EPOCH: u64 = 10;
 /// The factor by which whole updates may change the budget that the user asked for.
 const ROUNDING_MAX: f64 = 1.25;
+/// Stands for the learning rate in a script's arguments.
+const LR_PLACEHOLDER: &str = "{lr}";
+/// The middle of the search for a script's learning rate, between the usual ones of Adam and of SGD.
+const SCRIPT_LR: f64 = 0.01;
+const PLACEHOLDER_HINT: &str = "put {lr} in the script's arguments, as in `-- python train.py --lr {lr}`";
 /// The value of `--vary` that omits the flag.
 const DEFAULT: &str = "default";
 /// Flags that a comparison takes as the parameter of a mode, with an example.
@@ -109,17 +114,23 @@ impl Conditions {
         self.applies(mode, flag, self.shared.value(flag)) && !is_own(flag) && !is_replaced
     }
 
+    /// Whether the script takes its learning rate from `--lr`.
+    pub(crate) fn has_lr_placeholder(&self) -> bool {
+        self.workload.command().iter().any(|word| word.contains(LR_PLACEHOLDER))
+    }
+
     /// Whether a mode's learning rate is tuned.
     pub(crate) fn is_tuned(&self, mode: ModeSpec) -> bool {
         self.lr_flag(mode).as_deref() == Some("auto")
     }
 
-    /// The learning rate of a mode's gradient steps, or its default if it is tuned; `None` for a script.
+    /// The learning rate of a mode's gradient steps, or its default if it is tuned; `None` if a script
+    /// sets it.
     ///
     /// # Errors
     /// If a flag is invalid.
     pub(crate) fn untuned_lr(&self, mode: ModeSpec) -> Outcome<Option<f64>> {
-        if self.workload.script().is_some() {
+        if self.workload.script().is_some() && !self.has_lr_placeholder() {
             return Ok(None);
         }
         let mut flags = self.flags_of(mode);
@@ -128,6 +139,7 @@ impl Conditions {
         let optimization = parse(&flags)?.optimization;
         Ok(Some(match optimization.lr {
             Some(LearningRate::Value(lr)) => lr,
+            _ if self.has_lr_placeholder() => SCRIPT_LR,
             _ if mode.name.is_federated() => LocalWork::default().rate,
             _ => base_lr(&optimization.optimizer),
         }))
@@ -143,7 +155,9 @@ impl Conditions {
         if let (Some(flag), Some(parameter)) = (parameter_flag(mode.name), mode.parameter) {
             flags.set(flag, parameter);
         }
+        let script_lr = lr.filter(|_| self.has_lr_placeholder());
         match lr {
+            Some(_) if script_lr.is_some() => _ = flags.remove("lr"),
             Some(lr) if mode.name.is_federated() => {
                 flags.remove("lr");
                 flags.set("local-lr", lr);
@@ -152,7 +166,7 @@ impl Conditions {
             None => {}
         }
         flags.remove("server-lr").into_iter().for_each(|lr| flags.set("lr", lr));
-        self.config_of(flags)
+        self.config_of(flags, script_lr)
     }
 
     /// One worker that trains on all the data, without emulation or compression. For a built-in model, `clients` is
@@ -182,11 +196,11 @@ impl Conditions {
     ///
     /// # Errors
     /// If a flag is invalid.
-    pub(crate) fn single_worker(&self) -> Outcome<RunConfig> {
+    pub(crate) fn single_worker(&self, lr: Option<f64>) -> Outcome<RunConfig> {
         let mut shared = self.shared.filter(|flag| !flag.starts_with("slow-") && flag != "partition");
         shared.set("workers", 1);
         Self { shared, own: Vec::new(), ..self.clone() }
-            .config(ModeSpec { name: ModeName::Sync, parameter: None }, None)
+            .config(ModeSpec { name: ModeName::Sync, parameter: None }, lr)
     }
 
     /// Loads the data of a built-in model and sets the budget. Returns the plan that it is derived from.
@@ -239,10 +253,17 @@ impl Conditions {
         Ok(())
     }
 
-    fn config_of(&self, flags: Given) -> Outcome<RunConfig> {
-        let command = self.workload.script().unwrap_or_default().to_vec();
+    fn config_of(&self, flags: Given, script_lr: Option<f64>) -> Outcome<RunConfig> {
+        let mut workload = self.workload.clone();
+        if let (Workload::Script { command }, Some(lr)) = (&mut workload, script_lr) {
+            for word in command.iter_mut().filter(|word| word.to_string_lossy().contains(LR_PLACEHOLDER)) {
+                *word = word.to_string_lossy().replace(LR_PLACEHOLDER, &lr.to_string()).into();
+            }
+        }
+        let command = workload.script().unwrap_or_default().to_vec();
         let settings = TrainingFlags { command, ..parse(&flags)? };
-        let mut config = RunConfig::without_checkpoints(self.workload.clone(), settings, flags);
+        let mut config = RunConfig::without_checkpoints(workload, settings, flags);
+        config.script_lr = script_lr.map(|lr| (lr, self.workload.command()));
         (config.budget, config.evaluations_per_epoch) = (self.budget, SCRIPT_EVALUATIONS_PER_EPOCH);
         config.is_compared = true;
         Ok(config)
@@ -280,7 +301,10 @@ impl Conditions {
         let is_script = self.workload.script().is_some();
         match flag {
             _ if mode.parameter.is_some() && parameter_flag(mode.name) == Some(flag) => false,
-            "server-lr" => mode.name.is_federated(),
+            "server-lr" => {
+                mode.name.is_federated() || mode.name == ModeName::Diloco && self.has_lr_placeholder()
+            }
+            "lr" if self.has_lr_placeholder() => true,
             "local-lr" => self.trains_clients(mode),
             // In a federated mode, this is the clients' learning rate, which a script sets itself.
             "lr" if is_script && mode.name.is_federated() => false,
@@ -295,11 +319,14 @@ impl Conditions {
 
     /// The error for a flag that does not apply to the workload, if that is the reason why it has no effect.
     fn check_workload(&self, flag: &str) -> Outcome<()> {
-        let is_federated = self.modes.iter().any(|mode| mode.name.is_federated());
-        if flag == "lr" && self.workload.script().is_some() && is_federated {
-            return Err(Failure::usage("`--lr` cannot be used with a script").with_hint(
-                "set it on the script's optimizer; `--server-lr` sets the servers' learning rate in federated modes",
-            ));
+        if flag == "lr" && self.has_lr_placeholder() {
+            return Ok(());
+        }
+        if flag == "lr" && self.workload.script().is_some() {
+            return Err(Failure::usage("`--lr` cannot be used with a script that does not receive it")
+                .with_hint(format!(
+                    "{PLACEHOLDER_HINT}; `--server-lr` sets the servers' learning rate in federated modes"
+                )));
         }
         self.modes
             .iter()
@@ -367,9 +394,15 @@ impl Conditions {
             return Err(Failure::usage(format!("`--set` gives {mode} both `--lr` and `--local-lr`"))
                 .with_hint("both are the clients' learning rate; the servers' is `--server-lr`"));
         }
-        if is_script && self.is_tuned(mode) {
-            return Err(Failure::usage("`--lr auto` cannot be used with a script")
-                .with_hint("the script has no validation set to tune on"));
+        if is_script && self.is_tuned(mode) && !self.has_lr_placeholder() {
+            return Err(Failure::usage("`--lr auto` cannot be used with a script that does not receive it")
+                .with_hint(PLACEHOLDER_HINT));
+        }
+        if self.has_lr_placeholder() && !flags.has("lr") {
+            return Err(Failure::usage(format!(
+                "the script's arguments have {LR_PLACEHOLDER}, but {mode} has no `--lr`"
+            ))
+            .with_hint("pass `--lr auto`, or a learning rate"));
         }
         let has_interval = self.shared.has("evaluate-every");
         if is_script && mode.name == ModeName::Fedavg && has_interval && self.modes.len() > 1 && !is_mixed {

@@ -50,6 +50,8 @@ pub(super) fn heterogeneity(settings: &TrainingFlags) -> Heterogeneity {
         slow_pattern: flags.slow_pattern,
         dropout: flags.client_dropout,
         link_rate: flags.link_rate,
+        link_latency: flags.link_latency,
+        server_link_rate: flags.server_link_rate,
     }
 }
 

@@ -159,6 +159,8 @@ pub(super) const RULES: &[Rule] = &[
     rule("slow-pattern",       All,             ANY,       Keeps(|c, p| c.settings.emulation.slow_pattern == p.heterogeneity.slow_pattern)),
     rule("client-dropout",     NoScript,        FEDERATED, Keeps(|c, p| c.settings.emulation.client_dropout == p.heterogeneity.dropout)).neutral("0"),
     rule("link-rate",          All,             ANY,       Keeps(|c, p| c.settings.emulation.link_rate == p.heterogeneity.link_rate)),
+    rule("server-link-rate",   All,             ANY,       Keeps(|c, p| c.settings.emulation.server_link_rate == p.heterogeneity.server_link_rate)),
+    rule("link-latency",       All,             ANY,       Keeps(|c, p| c.settings.emulation.link_latency == p.heterogeneity.link_latency)),
 ];
 
 const fn rule(

@@ -101,6 +101,10 @@ pub(crate) struct RunConfig {
     pub(crate) budget: Option<Budget>,
     /// In a comparison, the updates after which `train_clients` stops in a federated mode without rounds.
     pub(crate) client_updates: Option<u64>,
+    /// In a comparison, the learning rate in the script's command, and that command with its placeholder.
+    pub(crate) script_lr: Option<(f64, Vec<String>)>,
+    /// The slots of each host of `--hosts`.
+    pub(crate) slots: Vec<u32>,
 }
 
 impl RunConfig {
@@ -171,6 +175,8 @@ impl RunConfig {
             has_sample: false,
             budget: None,
             client_updates: None,
+            script_lr: None,
+            slots: Vec::new(),
         }
     }
 

@@ -89,13 +89,27 @@ impl RunConfig {
     /// The number of servers for a model. By default, a model that is too small to split gets one.
     pub(crate) fn servers_for(&self, variables: &[Variable]) -> u32 {
         let cluster = &self.settings.cluster;
-        let default = SERVERS.min(self.ranks.unwrap_or(SERVERS));
+        let default = self.default_servers();
         let shards = default.saturating_mul(cluster.shards_per_server.unwrap_or(1));
         let can_split =
             || Layout::new(variables.to_vec()).is_ok_and(|layout| Placement::new(&layout, shards).is_ok());
         self.specified_servers().unwrap_or_else(|| {
             if cluster.replicas > 0 || self.recommender().is_some() || can_split() { default } else { 1 }
         })
+    }
+
+    /// The number of servers of a new run, unless its model turns out to be too small for them.
+    pub(crate) fn servers_max(&self) -> u32 {
+        self.specified_servers().unwrap_or(self.default_servers())
+    }
+
+    /// By default, only nodes with a worker have a server.
+    fn default_servers(&self) -> u32 {
+        let holds_workers =
+            |hosts: &usize| self.slots[..*hosts].iter().sum::<u32>() >= self.settings.cluster.workers;
+        let hosts =
+            (1..=self.slots.len()).find(holds_workers).filter(|_| self.settings.cluster.replicas == 0);
+        SERVERS.min(self.ranks.or(hosts.map(|hosts| hosts as u32)).unwrap_or(SERVERS))
     }
 }
 

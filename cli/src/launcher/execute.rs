@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use windlass_common::exit::{Exit, FailureKind};
 use windlass_common::ids::ServerId;
 use windlass_common::plan::Plan;
-use windlass_common::records::{LauncherSummary, Machine, Summary};
+use windlass_common::records::{LauncherSummary, Summary};
 use windlass_process::Ticks;
 use windlass_transport::{Identity, Role};
 use xxhash_rust::xxh3::xxh3_64;
@@ -25,7 +25,7 @@ use super::supervisor::{RunOutcome, Supervisor, until};
 use crate::config::{RunConfig, lower_lr_flag};
 use crate::error::{Failure, Outcome};
 use crate::evaluation::evaluator::{EvalBackend, EvalTiming, OnAllCores};
-use crate::evaluation::scorer::all_cores;
+use crate::hosts::{Hardware, note_small_buffers};
 use crate::ui::shell;
 
 impl PreparedRun {
@@ -38,9 +38,13 @@ impl PreparedRun {
         let (plan, ticks) = (&planned.plan, Ticks::now());
         let script_hash = config.workload.script().and_then(hash_sources);
         finish::write_clients_file(&planned, &directory);
+        let hosts = Vec::from_iter(options.cluster.iter().flat_map(|cluster| cluster.hardware()));
+        if hosts.len() > 1 {
+            note_small_buffers(plan, hosts.iter().copied());
+        }
         let (node_spec, observer) = match &options.node {
             Some(node) => node.lead(plan, &directory)?,
-            None => single_node(plan)?,
+            None => all_processes(plan)?,
         };
         let backend: Option<Arc<dyn EvalBackend>> = match &script {
             Some(script) => script.evaluator().map(|evaluator| Arc::new(evaluator) as _),
@@ -71,8 +75,16 @@ impl PreparedRun {
         let outcome = supervisor.into_outcome();
         let measured = LauncherSummary {
             stolen_cpu_share,
-            machine: options.node.is_none().then(this_machine),
-            command: config.workload.command(),
+            machine: (options.node.is_none() && hosts.is_empty()).then(|| Hardware::here().machine),
+            hosts: hosts
+                .iter()
+                .map(|&(name, hardware)| (name.to_owned(), hardware.machine.clone()))
+                .collect(),
+            command: config
+                .script_lr
+                .as_ref()
+                .map_or_else(|| config.workload.command(), |(_, command)| command.clone()),
+            script_lr: config.script_lr.as_ref().map(|(lr, _)| *lr),
             script_hash,
             init_from: config.init_from.as_ref().map(|path| path.display().to_string()),
             restarts: outcome.restarts.of_workers(plan.cluster.workers),
@@ -103,16 +115,8 @@ fn hash_sources(command: &[OsString]) -> Option<String> {
     (!sources.is_empty()).then(|| format!("{:016x}", xxh3_64(&sources.concat())))
 }
 
-/// The CPU has its name where Linux reports it, and that of its architecture elsewhere.
-fn this_machine() -> Machine {
-    let info = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let model = info.lines().find_map(|line| line.strip_prefix("model name")?.split_once(':'));
-    let cpu = model.map_or(std::env::consts::ARCH, |(_, name)| name.trim()).to_owned();
-    Machine { cpu, cores: all_cores() as u32 }
-}
-
-/// All processes of a run on this machine, and the identity that observes it.
-fn single_node(plan: &Plan) -> Outcome<(NodeSpec, Identity)> {
+/// All processes of a run that has one launcher, and the identity that observes it.
+fn all_processes(plan: &Plan) -> Outcome<(NodeSpec, Identity)> {
     let cluster = &plan.cluster;
     let (identities, observer) = Identities::temporary(&plan.name, cluster.servers, cluster.workers_max())?;
     let servers = (0..cluster.servers).map(|n| Role::Server(ServerId(n)));
@@ -121,6 +125,7 @@ fn single_node(plan: &Plan) -> Outcome<(NodeSpec, Identity)> {
         identities,
         listen: (Ipv4Addr::LOCALHOST, 0).into(),
         host: None,
+        advertise: None,
         coordinator: String::new(),
         data: Some(plan.data.path.clone()),
         model_copy: None,
@@ -138,7 +143,8 @@ fn resume_hint(
     options: &LaunchOptions,
 ) -> Option<String> {
     let is_joined = options.node.is_some();
-    let (run, arguments) = (shell::path(directory), options.target_argument() + &config.workload.arguments());
+    let (run, arguments) =
+        (shell::path(directory), options.unstored_arguments() + &config.workload.arguments());
     if failure.kind == Some(FailureKind::Diverged) {
         // A script sets its own learning rate.
         let can_lower = !is_joined && config.workload.script().is_none();

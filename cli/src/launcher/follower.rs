@@ -15,14 +15,15 @@ use super::options::LaunchOptions;
 use super::processes::Processes;
 use super::programs::Programs;
 use super::rendezvous::shared::{self, POLL_INTERVAL};
-use super::rendezvous::{Node, hostname};
+use super::rendezvous::{Node, notices};
 use super::script::{Script, ScriptOptions, ScriptWorkers};
 use super::signals::Interrupts;
 use super::supervisor::until;
 use crate::config::RunConfig;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
-use crate::run_dir::{LOGS, PLAN_FILE, read_plan};
-use crate::ui::{remark, remark_once};
+use crate::hosts::hostname;
+use crate::run_dir::{COORDINATOR_FILE, LOGS, PLAN_FILE, read_plan};
+use crate::ui::remark;
 
 /// How long processes get to exit after SIGTERM, in addition to the time for the coordinator's final checkpoint.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -49,28 +50,17 @@ pub(crate) async fn follow(
     let shared = node.shares_directory().then_some(&*directory);
     let launch_id = node.rank.launch_id.as_deref();
     let too_large = script_does_not_fit(&processes, &plan);
-    let compare = || node.plan_copy.as_deref().is_none_or(|file| compare_with_run(config, &directory, file));
-    let comparing = async {
-        while !compare() {
-            sleep(POLL_INTERVAL).await;
-        }
-        std::future::pending().await
-    };
     let result = tokio::select! {
-        never = comparing => never,
         result = supervise(&mut processes, shared) => result,
         failure = too_large => Err(failure),
         () = interrupts.next() => Err(interrupted()),
         result = shared::wait_for_summary(&directory), if shared.is_some() => result,
         failure = shared::wait_for_failure(&directory, launch_id), if shared.is_some() => Err(failure),
     };
-    // A short run can end between two polls.
-    compare();
     // To stop at the target, rank 0 interrupts its server, which looks like a failure from here.
-    let result =
-        result.or_else(
-            |failure| if shared.is_some_and(shared::has_reached_target) { Ok(()) } else { Err(failure) },
-        );
+    let has_reached_target =
+        || shared.map_or_else(|| notices::has_reached_target(node), shared::has_reached_target);
+    let result = result.or_else(|failure| if has_reached_target() { Ok(()) } else { Err(failure) });
     if result.is_ok() {
         processes.children.wait_all(EXIT_TIMEOUT).await;
     }
@@ -82,6 +72,13 @@ pub(crate) async fn follow(
         remark(&format!("killed {names}, which did not exit after SIGTERM"));
     }
     let Err(mut failure) = result else { return Ok(()) };
+    // Once one task has failed, `srun --kill-on-bad-exit` kills rank 0, which may be saving the final checkpoint.
+    if failure.exit == Exit::Interrupted && std::env::var_os("SLURM_STEP_ID").is_some() {
+        let deadline = Instant::now() + grace;
+        while directory.join(COORDINATOR_FILE).exists() && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
     // Server 0 writes the summary while it tells the others, so it may not be there yet.
     let deadline = Instant::now() + SUMMARY_TIMEOUT;
     while shared.is_some() && failure.exit == Exit::Run && Instant::now() < deadline {
@@ -89,24 +86,6 @@ pub(crate) async fn follow(
         failure = shared::mark_if_permanent(failure, &directory);
     }
     Err(failure)
-}
-
-/// Warns if this rank's command was meant for another run. Returns false until the plan has arrived.
-fn compare_with_run(config: &RunConfig, directory: &Path, plan_file: &Path) -> bool {
-    let Ok(plan) = read_plan(plan_file) else { return false };
-    let warn = |problem: String| {
-        let hint = "unless that is intended, stop the run, and start the same command on every node";
-        remark_once(&format!("warning: {problem}\nhint: {hint}"));
-    };
-    let own = directory.file_name().unwrap_or_default().to_string_lossy();
-    // Scripts compare the names themselves, so that rank 0 shows the warning too.
-    if own != plan.name && config.workload.script().is_none() && !plan.is_federation() {
-        warn(format!("this node was started for the run {own}, but has joined {}", plan.name));
-    }
-    for flag in config.flags_overridden_by(&plan) {
-        warn(format!("`--{flag}` has no effect on this node, because rank 0 has another setting"));
-    }
-    true
 }
 
 /// Checks the flags, waits for rank 0 if the directory is shared, and works out which processes run here.

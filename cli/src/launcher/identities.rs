@@ -24,7 +24,7 @@ const AUTHORITY_FILE: &str = "authority.pem";
 /// The identities of the processes that one launcher starts.
 #[derive(Debug)]
 pub(crate) enum Identities {
-    /// Those of a run on a single machine.
+    /// Those of a run with a single launcher.
     ///
     /// Run directories get copied and shared, so these private keys go in a temporary directory instead. Each file
     /// exists from the start of its process until all processes have joined. If the launcher is killed, the keys
@@ -50,18 +50,29 @@ impl Identities {
 
     /// The identity file of a process that this launcher starts. A temporary file is written if it is missing.
     pub(super) fn file(&self, role: Role) -> Outcome<PathBuf> {
-        let (directory, all) = match self {
-            Self::Temporary { directory, all } => (directory, all),
+        let directory = match self {
+            Self::Temporary { directory, .. } => directory,
             Self::Files(files) => {
                 return Ok(files.get(&role).expect("every role of the node has a file").clone());
             }
         };
         let file = file(directory.path(), role);
         if !file.exists() {
-            let identity = all.iter().find(|identity| identity.role() == role);
-            identity.expect("every process of the run has an identity").save(&file).or_exit(Exit::System)?;
+            self.get(role)?.save(&file).or_exit(Exit::System)?;
         }
         Ok(file)
+    }
+
+    /// The identity of a process that this launcher starts.
+    pub(super) fn get(&self, role: Role) -> Outcome<Identity> {
+        match self {
+            Self::Temporary { all, .. } => Ok(all
+                .iter()
+                .find(|identity| identity.role() == role)
+                .expect("every process has an identity")
+                .clone()),
+            Self::Files(_) => Identity::load(&self.file(role)?).or_exit(Exit::Input),
+        }
     }
 
     pub(super) fn remove_temporary_files(&self) {

@@ -24,14 +24,14 @@ pub(super) fn of_run(plan: &Plan, summary: &Summary) -> Option<Limit> {
     let per_push = |bytes: u64| bytes as f64 / summary.pushes as f64;
     let of_links =
         links_pushes_per_s(plan, per_push(summary.wire_bytes_up), per_push(summary.wire_bytes_down));
-    let of_cpus =
-        location().and_then(|file| kept(&file, plan, all_cores())).map(|Kept { costs, cores, at_us }| {
-            Limit {
-                cores: Some(cores),
-                costs: Some(costs),
-                measured_us: Some(at_us),
-                ..limit(costs.pushes_per_s(cores))
-            }
+    let of_cpus = location()
+        .filter(|_| summary.launcher.hosts.is_empty())
+        .and_then(|file| kept(&file, plan, all_cores()))
+        .map(|Kept { costs, cores, at_us }| Limit {
+            cores: Some(cores),
+            costs: Some(costs),
+            measured_us: Some(at_us),
+            ..limit(costs.pushes_per_s(cores))
         });
     let both = of_links.map(limit).into_iter().chain(of_cpus);
     both.min_by(|a, b| a.pushes_per_s.total_cmp(&b.pushes_per_s)).filter(|limit| limit.share.is_finite())

@@ -1,12 +1,14 @@
 //! Describes how a run is launched, as opposed to what it trains.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use super::rendezvous::Node;
 use crate::args::TrainFlags;
 use crate::config::Planned;
 use crate::evaluation::evaluator::EvalTiming;
+use crate::hosts::Cluster;
 
 /// Where a run starts from.
 #[derive(Debug)]
@@ -39,6 +41,8 @@ pub(crate) struct LaunchOptions {
     pub(crate) started: SystemTime,
     /// This process's place in a run on several nodes.
     pub(crate) node: Option<Node>,
+    /// The hosts on which this launcher starts the processes, if not only on its own.
+    pub(crate) cluster: Option<Arc<Cluster>>,
     /// The file to which a script's processes append the paths of the user's modules that they import.
     pub(crate) modules_file: Option<PathBuf>,
     /// As [`RunConfig::client_updates`](crate::config::RunConfig::client_updates).
@@ -59,13 +63,15 @@ impl LaunchOptions {
             json: flags.json,
             started,
             node: None,
+            cluster: None,
             modules_file: None,
             client_updates: None,
         }
     }
 
-    /// The `--target` flag with a leading space, if there is a target. The plan does not store it.
-    pub(crate) fn target_argument(&self) -> String {
+    /// The flags that the plan does not store, each with a leading space.
+    pub(crate) fn unstored_arguments(&self) -> String {
         self.target.map(|target| format!(" --target {target}")).unwrap_or_default()
+            + self.cluster.as_ref().map_or("", |cluster| &cluster.arguments)
     }
 }

@@ -80,6 +80,12 @@ async fn start_new(
 ) -> Outcome<PreparedRun> {
     // Check as much as possible before the directory exists, so that a corrected command can use the same one.
     let draft = config.draft(location.name())?;
+    options.cluster.iter().try_for_each(|hosts| hosts.check(draft.cluster.workers, config.servers_max()))?;
+    let claim = || {
+        location
+            .claim()
+            .inspect(|(_, directory)| options.cluster.iter().for_each(|hosts| hosts.produces(directory)))
+    };
     let programs = Programs::find(&config.workload)?;
     let initial_model = config.initial_model_file()?;
     options
@@ -91,7 +97,7 @@ async fn start_new(
     // Only a script knows its model, so it starts first. It needs the directory for its logs.
     let (mut claimed, mut declared) = (None, None);
     if let Some(command) = config.workload.script() {
-        let (_, directory) = claimed.insert(location.claim()?);
+        let (_, directory) = claimed.insert(claim()?);
         script_result::clear(directory)?;
         let script_options = ScriptOptions::new(&options).starting(initial_model.clone());
         let (workers, model) =
@@ -109,7 +115,7 @@ async fn start_new(
     check_target(&options, &planned, model_spec.as_ref())?;
     check_memory(&options, &planned.plan, model_spec.as_ref())?;
 
-    let (name, directory) = claimed.map_or_else(|| location.claim(), Ok)?;
+    let (name, directory) = claimed.map_or_else(claim, Ok)?;
     let plan = &mut planned.plan;
     plan.name = name;
     // All workers read the same data, so there are no per-worker statistics to pool.
@@ -155,6 +161,10 @@ async fn resume(
     }
     let before = run_dir::read_plan(&directory.join(PLAN_FILE))?;
     let draft = config.resumed_draft(&before)?;
+    if let Some(hosts) = &options.cluster {
+        hosts.check(draft.cluster.workers, draft.cluster.servers)?;
+        hosts.produces(&directory);
+    }
     let programs = Programs::find(&config.workload)?;
     let is_finished = directory.join(MODEL_FILE).exists();
     let mut declared = None;
@@ -229,7 +239,11 @@ fn claim_checkpoints(options: &LaunchOptions, directory: &Path, name: &str) -> O
 
 fn check_memory(options: &LaunchOptions, plan: &Plan, script: Option<&ModelSpec>) -> Outcome<()> {
     match &options.node {
-        None => memory_check::check(plan, script, plan.cluster.servers, plan.cluster.workers),
+        None => {
+            let slots = options.cluster.as_ref().map_or(vec![u32::MAX], |hosts| hosts.slots());
+            let servers = plan.cluster.servers.div_ceil(slots.len() as u32);
+            memory_check::check(plan, script, servers, plan.cluster.workers.min(slots[0]))
+        }
         Some(_) => memory_check::check(plan, script, (!plan.cluster.dedicated).into(), 1),
     }
 }
@@ -244,11 +258,7 @@ fn check_target(options: &LaunchOptions, planned: &Planned, script: Option<&Mode
         return Err(Failure::usage("`--target` requires a model that is evaluated")
             .with_hint("use a built-in model, or pass `evaluate=` to `join()` in the script"));
     }
-    options
-        .node
-        .iter()
-        .filter(|_| options.target.is_some())
-        .try_for_each(|node| node.check_target(&planned.plan))
+    Ok(())
 }
 
 async fn check_resumable(directory: &Path) -> Outcome<()> {

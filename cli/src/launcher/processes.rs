@@ -1,9 +1,10 @@
-//! Starts and restarts the servers and workers on this node, each with the flags and files that it needs.
+//! Starts and restarts the servers and workers of one launcher, each with the flags and files that it needs.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -12,16 +13,18 @@ use windlass_common::exit::Exit;
 use windlass_common::ids::{ServerId, WorkerId};
 use windlass_process::memory_variables;
 use windlass_transport::{Identity, Role};
+use windlass_worker::client::{JoinOptions, Patience};
 
 use super::children::{Children, Exited, Program};
 use super::options::LaunchOptions;
 use super::programs::Programs;
-use super::rendezvous::{Node, NodeSpec, host_and_port};
+use super::rendezvous::{Node, NodeSpec, listen_ip};
 use super::restarts::Restarts;
 use super::script::{Admission, Script, ScriptWorkers};
-use crate::error::{Failure, Outcome};
-use crate::run_dir::PLAN_FILE;
+use crate::error::{Failure, OrExit, Outcome};
+use crate::hosts::{Cluster, FIRST_PORT, PORTS, RemoteHost, UnnamedKeys, host_and_port};
 use crate::run_dir::discovery::RunDiscovery;
+use crate::run_dir::{OBSERVER_FILE, PLAN_FILE};
 use crate::ui::shell;
 
 pub(super) const COORDINATOR: Role = Role::Server(ServerId(0));
@@ -37,6 +40,7 @@ pub(super) struct Processes {
     /// The script that the workers run, if any.
     pub(super) script: Option<Script>,
     node: NodeSpec,
+    cluster: Option<Arc<Cluster>>,
     programs: Programs,
     directory: PathBuf,
     connect_timeout_s: u64,
@@ -50,6 +54,7 @@ pub(super) struct Processes {
     first_lines: BTreeMap<Role, oneshot::Receiver<String>>,
     /// Lets other commands find the run for as long as this value lives.
     discovery: Option<RunDiscovery>,
+    keys: UnnamedKeys,
 }
 
 impl Processes {
@@ -71,6 +76,7 @@ impl Processes {
             restarts: Restarts::new(options.restarts),
             script,
             node,
+            cluster: options.cluster.clone(),
             programs,
             directory: directory.to_owned(),
             connect_timeout_s: options.connect_timeout_s,
@@ -79,10 +85,11 @@ impl Processes {
             coordinator_address: None,
             first_lines: BTreeMap::new(),
             discovery: None,
+            keys: UnnamedKeys::default(),
         })
     }
 
-    /// Whether the run spans other nodes.
+    /// Whether other launchers start some of the run's processes.
     pub(super) fn is_multi_node(&self) -> bool {
         self.node.host.is_some()
     }
@@ -136,7 +143,15 @@ impl Processes {
         let public = self.node.host.as_ref().map(|host| host_and_port(host, address.port()));
         let public = public.as_ref().unwrap_or(&self.node.coordinator);
         self.discovery = Some(RunDiscovery::open(&self.directory, public, observer)?);
-        Ok(())
+        self.unname_key(self.directory.join(OBSERVER_FILE)).map(drop)
+    }
+
+    /// With `--hosts`, no key may remain on the first host if that crashes.
+    fn unname_key(&self, file: PathBuf) -> Outcome<PathBuf> {
+        if self.cluster.is_some() {
+            self.keys.adopt(&file).or_fail(Exit::System, file.display())?;
+        }
+        Ok(file)
     }
 
     /// Starts the process of this role, unless it is already running.
@@ -148,9 +163,16 @@ impl Processes {
             }
         }
         if let (Role::Worker(worker), Some(script)) = (role, &self.script) {
-            let (coordinator, identity) = (self.node.coordinator.clone(), self.node.identities.file(role)?);
+            let (coordinator, identity) = self.credentials(role)?;
+            // If the identity cannot be read, the script reports that.
+            let own = self.node.identities.get(role).ok().map(|identity| JoinOptions {
+                coordinator: self.node.coordinator.clone(),
+                identity,
+                connect_deadline: Duration::from_secs(self.connect_timeout_s),
+                patience: Patience::default(),
+            });
             let admission = Admission { coordinator, identity, connect_timeout_s: self.connect_timeout_s };
-            script.admit(worker, admission, self.children.exit_of(role));
+            script.admit(worker, admission, own, self.children.exit_of(role));
         }
         Ok(())
     }
@@ -208,29 +230,56 @@ impl Processes {
         self.children.start(role, &program)
     }
 
-    /// A restarted server listens where it did before. One that never printed an address may have found its port
-    /// in use, so it gets any port.
-    fn listen_address(&mut self, role: Role) -> SocketAddr {
-        if let (COORDINATOR, Some(address)) = (role, self.coordinator_address) {
-            return address;
+    fn remote(&self, role: Role) -> Option<RemoteHost> {
+        self.cluster.as_ref()?.remote(role)
+    }
+
+    /// The coordinator's address and a process's identity file, as seen from that process's host.
+    fn credentials(&self, role: Role) -> Outcome<(String, PathBuf)> {
+        let identities = &self.node.identities;
+        match (&self.cluster, self.remote(role), self.coordinator_address) {
+            (Some(cluster), Some(host), Some(listening)) => Ok((
+                host_and_port(cluster.address_of(ServerId(0))?, listening.port()),
+                host.lend(&identities.get(role)?),
+            )),
+            _ => Ok((self.node.coordinator.clone(), self.unname_key(identities.file(role)?)?)),
         }
+    }
+
+    /// The flags that give a server its address. A restarted server listens where it did before. One that never printed
+    /// an address may have found its port in use, so it looks for a port again.
+    fn address_flags(&mut self, server: ServerId) -> Outcome<Vec<(&'static str, String)>> {
+        let (role, host) =
+            (Role::Server(server), self.cluster.as_ref().map(|hosts| hosts.address_of(server)).transpose()?);
         let line = self.first_lines.remove(&role).and_then(|mut line| line.try_recv().ok());
-        line.as_deref().and_then(parse_address).unwrap_or(self.node.listen)
+        let earlier = self
+            .coordinator_address
+            .filter(|_| role == COORDINATOR)
+            .or(line.as_deref().and_then(parse_address));
+        let first = host.map_or(self.node.listen, |host| SocketAddr::new(listen_ip(host), FIRST_PORT));
+        let mut flags = vec![("--listen", earlier.unwrap_or(first).to_string())];
+        if first.port() != 0 && (role != COORDINATOR || host.is_some() && earlier.is_none()) {
+            flags.push(("--ports", PORTS.to_string()));
+        }
+        let advertised = host.filter(|_| role != COORDINATOR).or(self.node.advertise.as_deref());
+        flags.extend(advertised.map(|host| ("--advertise", host_and_port(host, 0))));
+        Ok(flags)
     }
 
     fn program(&mut self, role: Role) -> Outcome<Program> {
-        let is_server = matches!(role, Role::Server(_));
-        let mut arguments: Vec<OsString> = vec!["--identity".into(), self.node.identities.file(role)?.into()];
+        let (is_server, host) = (matches!(role, Role::Server(_)), self.remote(role));
+        let (coordinator, identity) = self.credentials(role)?;
+        let mut arguments: Vec<OsString> = vec!["--identity".into(), identity.into()];
         let mut add = |flag: &str, value: OsString| arguments.extend([flag.into(), value]);
         if role == COORDINATOR {
             add("--plan", self.directory.join(PLAN_FILE).into());
             add("--run-dir", self.directory.clone().into());
             self.checkpoints.iter().for_each(|location| add("--checkpoints", location.into()));
         } else {
-            add("--coordinator", self.node.coordinator.clone().into());
+            add("--coordinator", coordinator.into());
         }
-        if is_server {
-            add("--listen", self.listen_address(role).to_string().into());
+        if let Role::Server(server) = role {
+            self.address_flags(server)?.into_iter().for_each(|(flag, value)| add(flag, value.into()));
         } else if !self.programs.is_custom_worker {
             // The worker starts loading the data before it has received the plan.
             self.node.data.iter().for_each(|data| add("--data", data.into()));
@@ -248,10 +297,15 @@ impl Processes {
         let environment =
             memory_variables(self.programs.is_script).iter().map(|(name, value)| (name.into(), value.into()));
         Ok(Program {
-            file: file.clone(),
+            file: match &host {
+                None => file.clone(),
+                Some(host) if !is_server && self.programs.is_custom_worker => host.translate(file),
+                Some(host) => host.installed(if is_server { "windlass-ps" } else { "windlass-worker" }),
+            },
             arguments,
             environment: environment.chain(self.environment.clone()).collect(),
-            echoes_output: false,
+            host,
+            ..Program::default()
         })
     }
 }

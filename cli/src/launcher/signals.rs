@@ -22,6 +22,17 @@ impl Interrupts {
         self.0.next().await;
     }
 
+    /// Waits for `work`.
+    ///
+    /// # Errors
+    /// If a signal arrives first.
+    pub(crate) async fn race<T>(&mut self, work: impl Future<Output = T>) -> Outcome<T> {
+        tokio::select! {
+            result = work => Ok(result),
+            () = self.next() => Err(interrupted()),
+        }
+    }
+
     /// Runs `work` on a blocking thread, and stops waiting for it when a signal arrives.
     ///
     /// # Errors
@@ -30,9 +41,6 @@ impl Interrupts {
         &mut self,
         work: impl FnOnce() -> Outcome<T> + Send + 'static,
     ) -> Outcome<T> {
-        tokio::select! {
-            result = tokio::task::spawn_blocking(work) => result.or_exit(Exit::System)?,
-            () = self.next() => Err(interrupted()),
-        }
+        self.race(tokio::task::spawn_blocking(work)).await?.or_exit(Exit::System)?
     }
 }

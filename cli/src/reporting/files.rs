@@ -34,6 +34,8 @@ pub(crate) fn write(comparison: &Comparison, out: &Path) -> Outcome<()> {
     let size = std::io::stdout().is_terminal().then(crossterm::terminal::size).and_then(Result::ok);
     let width = size.map_or(WIDTH, |(columns, _)| usize::from(columns).max(60));
     print(&windlass_process::readable(&windlass_report::terminal(comparison, width)))?;
-    let names = Vec::from_iter(files.iter().map(|(name, _)| *name)).join(", ");
-    print(&format!("\nSaved in {}: {names}\n", shell::path(out)))
+    print(&format!(
+        "\nReport: {} (the same directory has CSV and JSON files)\n",
+        shell::path(&out.join(files[0].0))
+    ))
 }

@@ -2,6 +2,7 @@
 
 mod datasets;
 mod files;
+mod logged;
 mod record;
 pub(crate) mod settings;
 mod timeline;
@@ -30,10 +31,18 @@ pub(crate) use files::write;
 pub(crate) use record::RunRecord;
 
 /// The settings that describe emulated conditions.
-const EMULATED: [&str; 6] =
-    ["step-time", "slow-workers", "slow-factor", "slow-pattern", "client-dropout", "link-rate"];
+const EMULATED: [&str; 8] = [
+    "step-time",
+    "slow-workers",
+    "slow-factor",
+    "slow-pattern",
+    "client-dropout",
+    "link-rate",
+    "server-link-rate",
+    "link-latency",
+];
 /// The settings in which a baseline is meant to differ from the other rows.
-const OF_BASELINE: [&str; 2] = ["workers", "partition"];
+const OF_BASELINE: [&str; 3] = ["workers", "servers", "partition"];
 /// Above this fraction of stolen CPU time, timings are unreliable.
 const STOLEN_MAX: f64 = 0.05;
 
@@ -115,6 +124,9 @@ pub(crate) fn assemble(mut study: Study) -> Outcome<Comparison> {
     comparison.title = title(&compared);
     comparison.warnings = timing_warnings(&study);
     comparison.warnings.extend(caveats(&compared));
+    if study.rows.iter().flat_map(Row::records).any(RunRecord::has_logged_metrics) {
+        comparison.warnings.push(logged::WARNING.to_owned());
+    }
     comparison.warnings.extend(study.warnings);
     Ok(Comparison { baselines: study.baselines, ..comparison })
 }
@@ -203,10 +215,11 @@ fn mode_result(row: &Row) -> ModeResult {
     let plan = row.records().next().map(|record| &record.plan);
     let ended = row.records().find_map(|record| Some((record, record.summary.as_ref()?)));
     let sizes = ended.and_then(|(record, summary)| settings::batch_sizes(&record.plan, summary));
+    let script_lr = ended.and_then(|(_, summary)| summary.launcher.script_lr);
     let lr = |plan: &Plan| plan.mode.local().map_or(plan.schedule.rate, |local| local.rate);
     ModeResult {
         name: row.name.clone(),
-        rate: plan.filter(|plan| !is_script_plan(plan)).map_or(f64::NAN, lr),
+        rate: script_lr.or(plan.filter(|plan| !is_script_plan(plan)).map(lr)).unwrap_or(f64::NAN),
         rate_was_chosen: row.has_own_lr,
         tuning: row.tuning.clone(),
         sweep_value: row.sweep_value.clone(),

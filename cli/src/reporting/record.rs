@@ -8,6 +8,7 @@ use windlass_common::plan::{Mode, Plan, Sampler};
 use windlass_common::records::{Evaluation, EvaluationPoint, Metrics, Summary};
 use windlass_report::{ClientContribution, Cost, Outcome as RunStatus, Point, RunResult, Tuning, crossing};
 
+use super::logged;
 use super::timeline::Timeline;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::evaluator::metrics_of;
@@ -42,11 +43,12 @@ impl RunRecord {
     pub(crate) fn read(directory: &Path) -> Outcome<Self> {
         let plan = read_plan(&directory.join(PLAN_FILE))?;
         let summary = summary::read(directory).map_err(|failure| Failure { exit: Exit::Input, ..failure })?;
+        let (status, timeline) = (status(summary.as_ref()), Timeline::read(directory));
         let evaluations = match &summary {
+            Some(summary) if plan.is_process_group() => logged::evaluations(&timeline.logged, &plan, summary),
             Some(summary) if !summary.launcher.evaluations.is_empty() => summary.launcher.evaluations.clone(),
             _ => recorded_evaluations(directory),
         };
-        let (status, timeline) = (status(summary.as_ref()), Timeline::read(directory));
         Ok(Self {
             directory: directory.to_owned(),
             plan,
@@ -69,6 +71,16 @@ impl RunRecord {
     /// If the file cannot be written.
     pub(crate) fn save_tuning(&self, tuning: &Tuning) -> Outcome<()> {
         write_whole(&self.directory, TUNING_FILE, &serde_json::to_string(tuning).or_exit(Exit::System)?)
+    }
+
+    /// The metrics of the final model, if the run has completed and has any.
+    pub(crate) fn final_metrics(&self) -> Option<&Metrics> {
+        self.final_evaluation().map(|last| &last.metrics)
+    }
+
+    /// Whether the metrics come from `windlass.log`.
+    pub(crate) fn has_logged_metrics(&self) -> bool {
+        self.plan.is_process_group() && !self.evaluations.is_empty()
     }
 
     /// The summary of a completed run.

@@ -10,7 +10,7 @@ use windlass_common::plan::{
     Interval, KEEP_ALL, LEASE_S, LocalWork, LogKeeps, Membership, Mode, Model, OWN_MODEL, Partition, Plan,
     RatingSchema, STALL_DEADLINE_S, Sampler, StalenessScaling, StragglerWork, Training,
 };
-use windlass_common::records::Summary;
+use windlass_common::records::{Machine, Summary};
 use windlass_common::schedule::{Schedule, Shape};
 use windlass_report::{BUDGET_TOLERANCE, Setting, SettingKind};
 use windlass_worker::data::LABEL_COLUMN;
@@ -280,6 +280,7 @@ impl List {
         self.add_unless("command", command.as_str(), "");
         self.add_some("script hash", summary.launcher.script_hash.as_ref());
         self.add_some("init-from", summary.launcher.init_from.as_ref());
+        self.of(SettingKind::Training).add_some("script lr", summary.launcher.script_lr);
     }
 
     fn data(&mut self, plan: &Plan, data: &Data, clients: &Clients) {
@@ -337,13 +338,25 @@ impl List {
         );
         self.of(SettingKind::Cluster);
         self.add_unless("replicas", cluster.replicas, 0);
-        let machine = summary.launcher.machine.as_ref();
-        self.add_some("machine", machine.map(|it| format!("{}, {}", it.cpu, counted(it.cores, "core"))));
+        let describe = |it: &Machine| format!("{}, {}", it.cpu, counted(it.cores, "core"));
+        let hosts =
+            summary.launcher.hosts.iter().map(|(name, machine)| format!("{name}: {}", describe(machine)));
+        let machines =
+            Vec::from_iter(hosts.chain(summary.launcher.machine.as_ref().map(describe))).join("; ");
+        self.add_unless("machine", machines.as_str(), "");
     }
 
     fn emulation(&mut self, emulation: &Heterogeneity) {
-        let &Heterogeneity { step_time, slow_workers, slow_factor, slow_pattern, dropout, link_rate } =
-            emulation;
+        let &Heterogeneity {
+            step_time,
+            slow_workers,
+            slow_factor,
+            slow_pattern,
+            dropout,
+            link_rate,
+            link_latency,
+            server_link_rate,
+        } = emulation;
         self.add_some("step-time", step_time);
         if slow_workers > 0 {
             self.add("slow-workers", slow_workers);
@@ -352,6 +365,8 @@ impl List {
         }
         self.add_unless("client-dropout", dropout, 0.0);
         self.add_some("link-rate", link_rate);
+        self.add_some("server-link-rate", server_link_rate);
+        self.add_some("link-latency", link_latency);
     }
 
     fn operations(&mut self, cluster: &Cluster, checkpoints: &Checkpoints, log: LogKeeps) {

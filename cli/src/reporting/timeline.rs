@@ -6,6 +6,7 @@ use std::path::Path;
 use windlass_common::records::{EvaluationPoint, Event, EventLine};
 use windlass_ps::is_about_push;
 
+use super::logged::Logged;
 use crate::run_dir::EVENTS_FILE;
 use crate::run_dir::tail::Tail;
 
@@ -20,6 +21,9 @@ pub(super) struct Timeline {
     /// The time of the last sign of training, or the line about a push if that came later.
     last_activity_us: u64,
     last_push: String,
+    /// The steps and examples at the last report of progress.
+    progress: (u64, u64),
+    pub(super) logged: Vec<Logged>,
 }
 
 impl Timeline {
@@ -37,13 +41,28 @@ impl Timeline {
         }
         let Some(EventLine { at_us, event }) = EventLine::parse(text) else { return };
         match event {
-            Event::Started if self.started_us.is_some() => {
+            // The servers start again when a torchrun script defines its model, before any step.
+            Event::Started
+                if self.started_us.is_some() && (self.progress.0 > 0 || !self.last_push.is_empty()) =>
+            {
                 let push_us = EventLine::parse(&self.last_push).map_or(0, |push| push.at_us);
                 self.pauses.push((self.last_activity_us.max(push_us).min(at_us), at_us));
             }
             Event::Started => self.started_us = Some(at_us),
             Event::EvaluationPoint(point) => _ = self.points.insert(point.point, (at_us, point)),
-            Event::Progress(_) => {}
+            Event::Progress(point) => self.progress = (point.steps, point.examples),
+            Event::Metrics { worker, step, metrics } if worker.0 == 0 => {
+                let examples = match EventLine::parse(&self.last_push).map(|line| line.event) {
+                    Some(Event::Applied(push)) => push.examples_applied.0,
+                    _ => self.progress.1,
+                };
+                return self.logged.push(Logged {
+                    at_us,
+                    examples,
+                    step: step.0.max(self.progress.0),
+                    metrics,
+                });
+            }
             _ => return,
         }
         self.last_activity_us = at_us;

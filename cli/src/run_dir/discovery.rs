@@ -43,9 +43,10 @@ impl RunDiscovery {
 /// If server 0 of the run answers.
 pub(crate) async fn check_not_running(directory: &Path) -> Outcome<()> {
     let text = fs::read_to_string(directory.join(COORDINATOR_FILE)).unwrap_or_default();
-    let (address, identity) = (text.trim(), Identity::load(&directory.join(OBSERVER_FILE)));
-    let Some(identity) =
-        identity.ok().filter(|identity| identity.role() == Role::Observer && !address.is_empty())
+    // A stale link to an unnamed key may lead to another process's pipe.
+    let file = Some(directory.join(OBSERVER_FILE)).filter(|file| file.is_file());
+    let (address, identity) = (text.trim(), file.and_then(|file| Identity::load(&file).ok()));
+    let Some(identity) = identity.filter(|identity| identity.role() == Role::Observer && !address.is_empty())
     else {
         return Ok(());
     };

@@ -54,6 +54,21 @@ impl RunLocation {
         name
     }
 
+    /// Checks that the directory holds no run.
+    pub(crate) fn check_is_free(&self) -> Outcome<()> {
+        let Self::Named { directory, .. } = self else { return Ok(()) };
+        let files = [PLAN_FILE, EVENTS_FILE, DECISIONS_FILE, MODEL_FILE, SUMMARY_FILE];
+        match files.iter().find(|file| directory.join(file).exists()) {
+            Some(found) => {
+                Err(Failure::usage(format!("{} already holds a run ({found})", directory.display()))
+                    .with_hint(
+                        "resume it with `--resume`, choose another `--run-dir` or `--name`, or remove it",
+                    ))
+            }
+            None => Ok(()),
+        }
+    }
+
     /// Creates the directory, and returns the run's name and path.
     ///
     /// # Errors
@@ -62,16 +77,7 @@ impl RunLocation {
         match self {
             Self::Named { name, directory } => {
                 super::aborted_start::discard(directory)?;
-                let files = [PLAN_FILE, EVENTS_FILE, DECISIONS_FILE, MODEL_FILE, SUMMARY_FILE];
-                if let Some(found) = files.iter().find(|file| directory.join(file).exists()) {
-                    return Err(Failure::usage(format!(
-                        "{} already holds a run ({found})",
-                        directory.display()
-                    ))
-                    .with_hint(
-                        "resume it with `--resume`, choose another `--run-dir` or `--name`, or remove it",
-                    ));
-                }
+                self.check_is_free()?;
                 create(directory)?;
                 Ok((name.clone(), directory.clone()))
             }

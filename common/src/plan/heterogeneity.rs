@@ -30,6 +30,9 @@ pub const SLOW_FACTOR_MAX: f64 = 1000.0;
 /// Slowest and fastest emulated link, in bits per second.
 pub const LINK_RATE_RANGE: RangeInclusive<u64> = 100_000..=1_000_000_000_000;
 
+/// Timers cannot emulate a shorter round trip, and a longer one would exceed the protocol's timeouts.
+const LINK_LATENCY_RANGE: RangeInclusive<u64> = 1_000..=1_000_000;
+
 /// What is emulated of a cluster of unequal machines; by default nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -48,6 +51,12 @@ pub struct Heterogeneity {
     /// The rate of each worker's link in each direction; `None` is no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub link_rate: Option<LinkRate>,
+    /// The round-trip time between a worker and the servers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub link_latency: Option<LinkLatency>,
+    /// The bandwidth of each server's link in each direction, which all workers share.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub server_link_rate: Option<LinkRate>,
 }
 
 impl Default for Heterogeneity {
@@ -59,6 +68,8 @@ impl Default for Heterogeneity {
             slow_pattern: SlowPattern::Permanent,
             dropout: 0.0,
             link_rate: None,
+            link_latency: None,
+            server_link_rate: None,
         }
     }
 }
@@ -103,7 +114,16 @@ pub enum SlowPattern {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LinkRate(pub u64);
 
+/// The round-trip time of an emulated link, in microseconds. As a flag and in TOML it is a text such as `40ms`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LinkLatency(pub u64);
+
 impl Heterogeneity {
+    /// Whether the bandwidth or the latency of any link is emulated.
+    pub fn has_links(&self) -> bool {
+        self.link_rate.is_some() || self.link_latency.is_some() || self.server_link_rate.is_some()
+    }
+
     /// Checks that everything is in its range for this many workers.
     ///
     /// # Errors
@@ -130,6 +150,12 @@ impl Heterogeneity {
         }
         if let Some(Err(possible)) = self.link_rate.map(LinkRate::check) {
             return PlanError::range("--link-rate", "", possible);
+        }
+        if let Some(Err(possible)) = self.server_link_rate.map(LinkRate::check) {
+            return PlanError::range("--server-link-rate", "", possible);
+        }
+        if let Some(latency) = self.link_latency.filter(|latency| !LINK_LATENCY_RANGE.contains(&latency.0)) {
+            return PlanError::range("--link-latency", latency, "use a round-trip time from 1ms to 1s");
         }
         Ok(())
     }

@@ -27,8 +27,8 @@ pub use federated::{
     CLIENTS_MAX, COHORT_MAX, Fedavg, Hosting, LocalWork, ROUNDS_MAX, Sampler, StragglerWork, Weights,
 };
 pub use heterogeneity::{
-    Heterogeneity, LINK_RATE_RANGE, LinkRate, SIGMA_MAX, SLOW_FACTOR_MAX, STEP_TIME_MAX_US, SlowPattern,
-    StepTime,
+    Heterogeneity, LINK_RATE_RANGE, LinkLatency, LinkRate, SIGMA_MAX, SLOW_FACTOR_MAX, STEP_TIME_MAX_US,
+    SlowPattern, StepTime,
 };
 pub use log::LogKeeps;
 pub use mode::{COMPENSATED_MAX, Membership, Mode, POLYNOMIAL_EXPONENT, Stale, StalenessScaling};
@@ -49,7 +49,7 @@ use crate::placement::{Placement, PlacementError};
 use crate::schedule::Schedule;
 
 /// The version of the plan's text.
-pub const FORMAT: u32 = 6;
+pub const FORMAT: u32 = 7;
 /// The oldest version that is read. A plan keeps its version: one without a schema has none, and its data are
 /// read as they were when it was made.
 pub const FORMAT_MIN: u32 = 2;
@@ -424,6 +424,12 @@ impl Plan {
         if format < 5 && plan.data.schema.has_encoded_columns() {
             return Err(PlanError::Text(format!(
                 "a boolean or categorical column requires format 5, but the plan has format {format}"
+            )));
+        }
+        let links = &plan.heterogeneity;
+        if format < 7 && (links.link_latency.is_some() || links.server_link_rate.is_some()) {
+            return Err(PlanError::Text(format!(
+                "a link latency or a server link rate requires format 7, but the plan has format {format}"
             )));
         }
         if format < 6 && plan.ratings().is_some_and(|ratings| ratings.row_penalty != 0.0) {

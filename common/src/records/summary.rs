@@ -153,6 +153,12 @@ pub struct LauncherSummary {
     /// The machine, if all processes ran on one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub machine: Option<Machine>,
+    /// The name and the hardware of each host of `--hosts`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub hosts: Vec<(String, Machine)>,
+    /// The learning rate that replaced `{lr}` in the script's arguments.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub script_lr: Option<f64>,
     /// The script with its arguments, or the custom worker program.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub command: Vec<String>,

@@ -190,6 +190,9 @@ pub enum Body {
     /// [`Body::TableSent`] on its stream.
     TableBlock { shard: ShardId, table: TableId, block: TableBlock },
 
+    /// The first frame of a stream on which a server reads or writes one checkpoint file through server 0.
+    OpenStore,
+
     // From the primary of a shard to its standby, on a stream of its own, and back.
     /// The first frame of the stream: the shard, and the number of this replication log within the lineage.
     Replicate { shard: ShardId, stream: u64 },

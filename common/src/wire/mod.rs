@@ -45,7 +45,7 @@ pub use study::{
 };
 
 /// The version of the messages. A program of another version is refused for that.
-pub const PROTOCOL: u16 = 31;
+pub const PROTOCOL: u16 = 32;
 /// Longest header, in bytes, apart from [its rows](Body::row_bytes). A plan with the most variables fits.
 pub const HEADER_BYTES_MAX: usize = 32 << 20;
 

@@ -14,7 +14,7 @@ const LOOK_UP_AGAIN: Duration = Duration::from_millis(500);
 const LOOK_UP: Duration = Duration::from_secs(5);
 
 /// Whether a peer at this address is on this machine.
-pub(crate) fn is_local(address: SocketAddr) -> bool {
+pub fn is_local(address: SocketAddr) -> bool {
     let address = canonical(address);
     let any: IpAddr =
         if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };

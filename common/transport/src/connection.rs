@@ -37,6 +37,16 @@ pub struct Connection {
 }
 
 impl Connection {
+    /// Translates an address that the peer has announced. A loopback address there means the peer's own node.
+    pub fn relocate(&self, announced: &str) -> String {
+        match announced.parse::<SocketAddr>() {
+            Ok(address) if address.ip().is_loopback() && !self.is_local => {
+                SocketAddr::new(self.remote_address().ip(), address.port()).to_string()
+            }
+            _ => announced.to_owned(),
+        }
+    }
+
     /// `limits` are those of the socket: its `socket_buffer` is what the kernel has granted.
     pub(crate) fn new(
         inner: quinn::Connection,
@@ -50,7 +60,7 @@ impl Connection {
         let (peer, peer_key) = (role_of(certificate)?, key_of(certificate)?.into());
         let held = u32::try_from(limits.socket_buffer).unwrap_or(u32::MAX);
         let (counters, turns) = Default::default();
-        let is_local = is_local(inner.remote_address());
+        let (is_local, link) = (is_local(inner.remote_address()), link.toward(peer));
         Ok(Self { inner, peer, peer_key, counters, link, turns, held, has_lane: false, is_local })
     }
 

@@ -12,7 +12,7 @@ use quinn::{ClientConfig, ServerConfig};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use windlass_common::plan::LinkRate;
+use windlass_common::plan::{LinkLatency, LinkRate};
 
 use crate::address::{canonical, is_local};
 use crate::connection::Connection;
@@ -124,7 +124,7 @@ impl Endpoint {
             inner,
             limits: limits.clone(),
             role: identity.role(),
-            link: Link::shared(),
+            link: Link::shared(identity.role()),
             far,
             peer_sockets: None,
             outgoing: Arc::default(),
@@ -164,7 +164,8 @@ impl Endpoint {
         self.role
     }
 
-    /// Emulates a link of this rate between this process and all its peers together. Each direction has the
+    /// Emulates a link of this rate between this process and all its peers together, or for a server, all its
+    /// workers. Each direction has the
     /// rate by itself. `None`, as at first, is no limit. The rate holds at once for every connection and
     /// stream of this endpoint and its clones, whenever they were made.
     ///
@@ -178,6 +179,12 @@ impl Endpoint {
     /// what waits for the link.
     pub fn set_link_rate(&self, rate: Option<LinkRate>) {
         self.link.set_rate(rate);
+    }
+
+    /// Emulates a round-trip time, by delaying everything that this endpoint receives on its streams. Congestion
+    /// control does not see the delay.
+    pub fn set_link_latency(&self, latency: Option<LinkLatency>) {
+        self.link.set_latency(latency);
     }
 
     /// Sets how many peers on this machine get a socket and a thread each; at first none does. It is for

@@ -11,6 +11,7 @@
 //!
 //! QUIC already protects every byte by an authenticated cipher, so a frame has no checksum of its own.
 
+mod delay;
 mod error;
 mod gaps;
 mod patience;

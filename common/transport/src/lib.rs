@@ -39,6 +39,7 @@ mod key;
 mod limits;
 mod local;
 mod meter;
+pub mod notices;
 mod pacing;
 mod pool;
 mod priority;
@@ -49,7 +50,7 @@ mod tls;
 pub mod tunnel;
 mod turns;
 
-pub use address::resolve;
+pub use address::{is_local, resolve};
 pub use authority::RunAuthority;
 pub use congestion::{CONGESTION_CONTROL_VARIABLE, CongestionControl, UnknownCongestionControl};
 pub use connection::Connection;

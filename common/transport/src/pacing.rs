@@ -10,7 +10,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use windlass_common::plan::LinkRate;
+use windlass_common::plan::{LinkLatency, LinkRate};
+
+use crate::role::Role;
 
 /// Most bytes that pass at a time if there is a rate, so that streams take turns and each wait is short.
 pub(crate) const PIECE_BYTES: usize = 16 * 1024;
@@ -25,11 +27,28 @@ pub(crate) struct Link {
     pub(crate) up: Pacer,
     /// What it receives.
     pub(crate) down: Pacer,
+    /// The delay of everything that it receives, or 0.
+    latency_us: AtomicU64,
+    is_server: bool,
 }
 
 impl Link {
-    pub(crate) fn shared() -> Arc<Self> {
-        Arc::default()
+    pub(crate) fn shared(own: Role) -> Arc<Self> {
+        Arc::new(Self { is_server: matches!(own, Role::Server(_)), ..Self::default() })
+    }
+
+    /// The link to this peer. That of a server carries only the workers' traffic, so that evaluation does not slow
+    /// training down.
+    pub(crate) fn toward(self: Arc<Self>, peer: Role) -> Arc<Self> {
+        if self.is_server && !matches!(peer, Role::Worker(_)) { Arc::default() } else { self }
+    }
+
+    pub(crate) fn set_latency(&self, latency: Option<LinkLatency>) {
+        self.latency_us.store(latency.map_or(0, |LinkLatency(us)| us), Ordering::Relaxed);
+    }
+
+    pub(crate) fn latency(&self) -> Duration {
+        Duration::from_micros(self.latency_us.load(Ordering::Relaxed))
     }
 
     pub(crate) fn set_rate(&self, rate: Option<LinkRate>) {

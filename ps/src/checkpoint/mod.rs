@@ -3,4 +3,5 @@
 pub(crate) mod beginning;
 pub(crate) mod place;
 pub(crate) mod reader;
+pub(crate) mod relay;
 pub(crate) mod writer;

@@ -12,6 +12,7 @@ use windlass_common::wire::{Body, Envelope, HEADER_BYTES_MAX, Header, Reject};
 use windlass_ps_core::SessionId;
 use windlass_transport::{Connection, FrameReceiver, FrameSender, Incoming, Pool, Role};
 
+use crate::checkpoint::relay;
 use crate::connections::flow_control::ConnectionTable;
 use crate::connections::meter::Meters;
 use crate::connections::permissions::forbidden;
@@ -98,7 +99,7 @@ fn may_open(peer: Role, first: &Body) -> bool {
     match first {
         Body::Open { .. } => matches!(peer, Role::Worker(_) | Role::Observer),
         Body::OpenCalls { .. } => matches!(peer, Role::Worker(_)),
-        Body::Replicate { .. } => matches!(peer, Role::Server(_)),
+        Body::Replicate { .. } | Body::OpenStore => matches!(peer, Role::Server(_)),
         _ => true,
     }
 }
@@ -177,6 +178,10 @@ async fn stream_task(connection: Connection, mut stream: (FrameSender, FrameRece
             }
         }
         Ok(header) => match &shared.control {
+            Some(control) if matches!(header.body, Body::OpenStore) => {
+                let timeout = Duration::from_secs(control.plan.cluster.stall_deadline_s);
+                return relay::serve(Arc::clone(&control.store), stream, timeout);
+            }
             Some(control) => {
                 let control = Arc::clone(control);
                 drop(shared);

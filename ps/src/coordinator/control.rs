@@ -41,6 +41,8 @@ pub(crate) struct Control {
     pub(crate) sessions: Arc<AtomicU64>,
     pub(crate) placement: PlacementOnce,
     pub(crate) final_model: Arc<FinalModel>,
+    /// The checkpoints, which other servers may read and write through this one.
+    pub(crate) store: Arc<dyn windlass_checkpoint::Store>,
 }
 
 /// Serves a control stream until it ends. `first` is its first frame, which has been read.

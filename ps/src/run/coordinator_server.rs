@@ -196,6 +196,7 @@ async fn lineage(
         sessions: Arc::clone(&process.sessions),
         placement,
         final_model,
+        store: Arc::clone(store),
     });
     let shared = process.shared(plan, envelope, Some(Arc::clone(&control)));
     let report_of = |shard: ShardId| {

@@ -129,7 +129,7 @@ impl LocalShards {
             let mut early = Vec::new();
             let mut shard = shard_of(life, id, kept.remove(&id), &mut early)?;
             self.update_pool.iter().for_each(|update_pool| shard.lend(update_pool.clone()));
-            let of = (Arc::clone(&self.meters), life.plan.heterogeneity.link_rate.is_some());
+            let of = (Arc::clone(&self.meters), life.plan.heterogeneity.has_links());
             // Every shard has the same rounds, so that the times of one stand for all.
             let has_rounds = id == ShardId(0) && matches!(life.plan.mode, Mode::Fedavg(_));
             let profiler = Profiler::new(self.meters.recorder(Source::Shard(id), has_rounds));

@@ -45,6 +45,7 @@ impl<'a> Lasting<'a> {
         envelope: Envelope,
         control: Option<Arc<Control>>,
     ) -> Arc<Shared> {
+        self.endpoint.set_link_rate(plan.heterogeneity.server_link_rate);
         Arc::new(Shared {
             silence: self.silence,
             envelope,

@@ -18,6 +18,7 @@ use windlass_transport::{
     Connection, Endpoint, FrameError, FrameReceiver, FrameSender, Priority, Role, bytes_of,
 };
 
+use crate::checkpoint::relay;
 use crate::checkpoint::writer::{CheckpointWriter, SHARE_HINT};
 use crate::connections::accept::{Shared, connection};
 use crate::connections::flow_control::open_peer_sockets;
@@ -165,7 +166,8 @@ async fn lineage(server: &mut ShardServer<'_>, within: Duration) -> Result<End, 
         || plan.cluster.replicas > 0
         || plan.restarts_together()
         || welcome.begins != Begins::Anew;
-    let store = windlass_checkpoint::open(&welcome.checkpoints).or_exit(Exit::Input)?;
+    let stall_timeout = Duration::from_secs(plan.cluster.stall_deadline_s);
+    let store = relay::open(&welcome.checkpoints, id, &connection, stall_timeout).or_exit(Exit::Input)?;
     if let Begins::Checkpoint(number) = welcome.begins
         && let Err(Damage::Missing { .. }) = at_length(|| Checkpoint::open(&store, number))
     {
@@ -210,8 +212,14 @@ async fn lineage(server: &mut ShardServer<'_>, within: Duration) -> Result<End, 
     let report_loading =
         async || drop(send(&mut sender, envelope, &mut buffer, Body::Starting, Vec::new()).await);
     let served =
-        while_loading(process.endpoint, &plan, report_loading, || process.host.start(&begins, tell))?;
-    let mut addresses = welcome.servers;
+        match while_loading(process.endpoint, &plan, report_loading, || process.host.start(&begins, tell)) {
+            // The checkpoint may have been on its way from server 0.
+            Err(failure) if connection.is_closed() => {
+                return Ok(End::Lost(failure, Duration::from_secs(plan.cluster.rejoin_deadline_s)));
+            }
+            served => served?,
+        };
+    let mut addresses = Vec::from_iter(welcome.servers.iter().map(|address| connection.relocate(address)));
     if let Some(first) = addresses.first_mut().filter(|first| first.is_empty()) {
         // Server 0 may listen on all addresses, and knows none by which others reach it. This server does.
         address.clone_into(first);

@@ -68,7 +68,7 @@ def _describe_node(link: Launcher) -> dict[str, Any]:
     paths = (Path(argument.rpartition("=")[2]) for argument in _ARGUMENTS)
     files |= {path.name: path for path in paths if path.suffix in _CONFIG_SUFFIXES}
     return {
-        "run": link.directory.name,
+        "run": link.directory_name,
         "arguments": shlex.join(_ARGUMENTS),
         "files": {name: [path.name, _hash(path)] for name, path in list(files.items())[:_FILES_MAX]},
     }

@@ -19,6 +19,8 @@ class Hello:
     syncs_in_background: bool
     # The run directory, where a worker saves the state that it needs after a restart.
     directory: Path
+    # The name of the run directory in the user's command.
+    directory_name: str
     # Where a site of a federation saves the final model, if it does not share rank 0's directory.
     model_copy: str | None
     # In fedbuff and fedasync, `windlass compare` limits the updates of all clients to those of fedavg.

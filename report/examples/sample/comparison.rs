@@ -82,6 +82,7 @@ pub(crate) fn comparison(modes: usize, seeds: u64) -> Comparison {
             "worker 3 is three times as slow as the others; clients differ log-normally, sigma 0.5".to_owned(),
         machine: "2 cores of a shared virtual machine (AMD EPYC), loopback".to_owned(),
         rate_choice: RateChoice::Auto {
+            script_metric: None,
             grid: vec![0.01, 0.03162, 0.1, 0.3162],
             validation_examples: 5000,
             gradient_evaluations: 1_920_000,

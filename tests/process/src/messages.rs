@@ -211,6 +211,7 @@ fn to_shard() -> Vec<Body> {
         Body::LookupSnapshot { point: 0, request },
         Body::FetchTable { table: TABLE },
         Body::TableBlock { shard: SHARD, table: TABLE, block },
+        Body::OpenStore,
         Body::Replicate { shard: SHARD, stream: 1 },
         Body::LogEntry { number: 1, log_entry: LogEntry::Order { at_us: 1, order: Order::Start } },
     ]

@@ -21,10 +21,11 @@ const FOLDERS: [(&str, &str); 4] =
     [("ps/src", ""), ("worker/src", "client/"), ("common/transport/src", ""), ("cli/src", "")];
 
 /// The layers of the command line. Each may use only those after it.
-const CLI_LAYERS: [&str; 10] = [
+const CLI_LAYERS: [&str; 11] = [
     "commands",
     "dashboard",
     "launcher",
+    "hosts",
     "reporting",
     "config",
     "args",

@@ -87,6 +87,20 @@ fn ratings_before_format_6_have_no_row_penalty() {
     assert!(penalty(&text(6, -1.0)).unwrap_err().to_string().contains("--row-penalty"));
 }
 
+#[test]
+fn latency_and_the_rate_of_servers_require_format_7() {
+    let parse = |format, latency: Option<&str>, rate: Option<&str>| {
+        let mut plan = Plan { format, ..Plan::parse(FORMAT_3).unwrap() };
+        plan.heterogeneity.link_latency = latency.map(|text| text.parse().unwrap());
+        plan.heterogeneity.server_link_rate = rate.map(|text| text.parse().unwrap());
+        Plan::parse(&plan.to_text()).map(|parsed| assert_eq!(parsed, plan)).map_err(|error| error.to_string())
+    };
+    parse(6, None, None).unwrap();
+    parse(7, Some("40ms"), Some("20Mbit")).unwrap();
+    assert!(parse(6, Some("40ms"), None).unwrap_err().contains("requires format 7"));
+    assert!(parse(6, None, Some("20Mbit")).unwrap_err().contains("requires format 7"));
+}
+
 fn with_tables(seed: u64) -> Plan {
     Config { tables: draw_tables(seed), ..Config::new(seed, Mode::Sync { backup: 0 }, 2, 100) }.plan()
 }

@@ -15,7 +15,7 @@ use windlass_common::wire::{
     Answer, Begins, Body, Envelope, HEADER_BYTES_MAX, Header, Profile, Question, Reject, Status, Stop,
     Welcome,
 };
-use windlass_transport::{Connection, Endpoint, FrameReceiver, FrameSender, Priority, Role};
+use windlass_transport::{Connection, Endpoint, FrameReceiver, FrameSender, Priority, Role, notices};
 use windlass_worker_core::Event;
 
 use super::error::ClientError;
@@ -25,8 +25,6 @@ use super::timeouts::Patience;
 
 /// Who is at the other end of a control stream.
 pub(crate) const COORDINATOR: &str = "the coordinator";
-/// Names a file to which a worker writes the plan that it receives, so that its launcher can check its own flags.
-pub const PLAN_COPY_VARIABLE: &str = "WINDLASS_PLAN_COPY";
 /// The pause before it is asked again.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 
@@ -178,11 +176,7 @@ impl ControlStream {
         if plan.hash() != welcome.plan_hash {
             return Err(ClientError::PlanHash);
         }
-        if let Some(Err(error)) =
-            std::env::var_os(PLAN_COPY_VARIABLE).map(|file| std::fs::write(file, &welcome.plan))
-        {
-            tracing::warn!(%error, "could not pass the plan to the launcher");
-        }
+        notices::leave(notices::PLAN, &welcome.plan);
         let (tell, told) = watch::channel(CoordinatorMessage::Nothing);
         let clients = welcome.clients.as_slice().into();
         let (host, assigned) = watch::channel(AssignedClients { membership: envelope.membership, clients });
@@ -248,7 +242,9 @@ impl ControlStream {
         let servers: BTreeSet<ServerId> = (0..shards).map(primary).filter(|s| *s != ServerId(0)).collect();
         let connecting = servers.iter().map(|&server| async move {
             let address = self.welcome.servers.get(server.index()).map_or("", String::as_str);
-            let connection = endpoint.connect_to(address, Role::Server(server), within).await?;
+            let connection = endpoint
+                .connect_to(&self.coordinator.relocate(address), Role::Server(server), within)
+                .await?;
             Ok::<_, ClientError>((server, connection))
         });
         let others = futures_util::future::try_join_all(connecting).await?;
@@ -421,6 +417,7 @@ async fn listen(
                 }
                 Body::Stopping => {
                     run.is_stopping.store(true, Ordering::Relaxed);
+                    notices::leave(notices::TARGET_REACHED, "");
                     continue;
                 }
                 Body::Answer { number, answer } => {

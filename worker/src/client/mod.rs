@@ -65,7 +65,6 @@ pub use windlass_worker_core::{PushResult, Work};
 pub use windlass_worker_core::collective::{Compressor, Gathered, InPlace, Piece, Reduce, Tensors};
 
 pub use blocking::{BlockingClient, BlockingGroup, InPlaceReduce};
-pub use control_stream::PLAN_COPY_VARIABLE;
 pub use error::ClientError;
 pub use gradient_buffers::Gradient;
 pub use group::Group;
@@ -230,6 +229,7 @@ impl Client {
                     joined => joined?,
                 };
                 endpoint.set_link_rate(session.plan.heterogeneity.link_rate);
+                endpoint.set_link_latency(session.plan.heterogeneity.link_latency);
                 let placement = session.plan.placement()?;
                 match connect(&endpoint, &session, &placement, within, patience.silence).await {
                     // A server was lost meanwhile, and the run goes on in a new lineage.

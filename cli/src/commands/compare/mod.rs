@@ -7,19 +7,23 @@ mod setup;
 mod tests;
 mod tuning;
 
+use std::sync::Arc;
+
 use windlass_common::exit::Exit;
 
 use crate::args::{CompareFlags, Given};
 use crate::error::{Failure, Outcome};
+use crate::hosts::Cluster;
 use crate::launcher::signals::Interrupts;
 use crate::reporting::{self, Study};
 use setup::Setup;
 use tuning::Search;
 
 /// Runs `windlass compare`. A run that fails is a row of the report, and an error only if all do.
-pub(super) async fn run(flags: CompareFlags, given: Given) -> Outcome<()> {
+pub(super) async fn run(flags: CompareFlags, given: Given, cluster: Option<Arc<Cluster>>) -> Outcome<()> {
     let interrupts = &mut Interrupts::listen()?;
-    let setup = interrupts.run_blocking(move || Setup::new(flags, &given)).await?;
+    let mut setup = interrupts.run_blocking(move || Setup::new(flags, &given)).await?;
+    cluster.iter().try_for_each(|cluster| setup.place_on(cluster))?;
     let (mut search, mut rows) = (Search::default(), Vec::new());
     for group in &setup.groups {
         let tuned = search.tune(&setup, group, interrupts).await?;
@@ -30,7 +34,7 @@ pub(super) async fn run(flags: CompareFlags, given: Given) -> Outcome<()> {
         target: setup.flags.target,
         sweep: setup.sweep(),
         search: search.summary(),
-        warnings: search.warnings,
+        warnings: search.into_warnings(),
         ..Study::default()
     };
     let has_result = study.rows.iter().any(|row| !row.is_baseline && row.has_result());
@@ -41,6 +45,10 @@ pub(super) async fn run(flags: CompareFlags, given: Given) -> Outcome<()> {
     }
     let comparison = interrupts.run_blocking(move || reporting::assemble(study)).await?;
     reporting::write(&comparison, &setup.out)?;
+    if let Some(cluster) = cluster {
+        cluster.produces(&setup.out);
+        interrupts.race(cluster.end_run()).await?;
+    }
     match has_result {
         true => Ok(()),
         false => Err(Failure::new(Exit::Run, "every run of the comparison has failed or diverged")

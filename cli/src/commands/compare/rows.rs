@@ -72,7 +72,9 @@ pub(super) fn plan(setup: &Setup, group: &Group, tuned: &[TunedLr]) -> Outcome<V
             Row { name: label.clone(), is_baseline: true, ..Row::default() },
             RunName { head: "alone".into(), ..RunName::default() },
         );
-        rows.push(PlannedRow { row, config: conditions.single_worker()?, name, label });
+        // The baseline is not tuned, and takes the learning rate of the first mode.
+        let lr = rows[0].config.script_lr.as_ref().map(|(lr, _)| *lr);
+        rows.push(PlannedRow { row, config: conditions.single_worker(lr)?, name, label });
     }
     Ok(rows)
 }

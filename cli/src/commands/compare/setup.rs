@@ -1,12 +1,14 @@
 //! Turns the flags of `windlass compare` into experiments.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use windlass_report::Sweep;
 
 use crate::args::{CompareFlags, Given, ModeSpec};
 use crate::config::{Conditions, RunConfig, built_in_name, script_name};
 use crate::error::{Failure, Outcome};
+use crate::hosts::Cluster;
 use crate::launcher::experiment::Experiment;
 use crate::run_dir::RUNS;
 
@@ -16,6 +18,7 @@ pub(super) struct Setup {
     pub(super) out: PathBuf,
     /// One for each value of `--vary`, or else a single one.
     pub(super) groups: Vec<Group>,
+    cluster: Option<Arc<Cluster>>,
 }
 
 /// The modes that run under the same conditions.
@@ -56,7 +59,23 @@ impl Setup {
         };
         name.extend(flags.vary.iter().map(|vary| format!("-by-{}", vary.flag)));
         let out = flags.out.clone().unwrap_or_else(|| PathBuf::from(RUNS).join(file_name(&name)));
-        Ok(Self { flags, out, groups })
+        Ok(Self { flags, out, groups, cluster: None })
+    }
+
+    /// Moves all runs to these hosts, after checking that each fits.
+    pub(super) fn place_on(&mut self, cluster: &Arc<Cluster>) -> Outcome<()> {
+        for Group { conditions, .. } in &self.groups {
+            for &mode in conditions.modes() {
+                let mut config = conditions.config(mode, conditions.untuned_lr(mode)?)?;
+                config.slots = cluster.slots();
+                cluster.check(config.settings.cluster.workers, config.servers_max())?;
+            }
+        }
+        if let (None, Some((first, _))) = (&self.flags.out, cluster.hardware().next()) {
+            self.out.as_mut_os_string().push(file_name(&format!("-on-{first}")));
+        }
+        self.cluster = Some(Arc::clone(cluster));
+        Ok(())
     }
 
     pub(super) fn seeds(&self) -> Vec<u64> {
@@ -82,8 +101,15 @@ impl Setup {
         seed: u64,
     ) -> Experiment {
         config.settings.optimization.seed = seed;
+        config.slots = self.cluster.iter().flat_map(|cluster| cluster.slots()).collect();
         let directory = self.out.join(parent).join(file_name(&format!("{}-{seed}{}", name.head, name.tail)));
-        Experiment { directory, config, stop_at: None, time_limit: self.flags.time_limit }
+        Experiment {
+            directory,
+            config,
+            stop_at: None,
+            time_limit: self.flags.time_limit,
+            cluster: self.cluster.clone(),
+        }
     }
 
     /// The name of a mode's runs. If the sweep does not affect the mode, its runs serve for all values.
@@ -118,9 +144,13 @@ fn check_tuning(flags: &CompareFlags, given: &Given, groups: &[Group]) -> Outcom
         .iter()
         .any(|group| group.conditions.modes().iter().any(|&mode| group.conditions.is_tuned(mode)));
     for flag in typed {
-        if first.workload.script().is_some() {
+        if first.workload.script().is_some() && flag == "grid-epochs" {
+            return Err(Failure::usage("`--grid-epochs` cannot be used with a script")
+                .with_hint("each trial runs the whole script"));
+        }
+        if first.workload.script().is_some() && !first.has_lr_placeholder() {
             return Err(Failure::usage(format!("`--{flag}` cannot be used with a script"))
-                .with_hint("the script sets its own learning rate"));
+                .with_hint("the script sets its own learning rate, unless its arguments have {lr}"));
         }
         if flag != "mode-lrs" && !is_tuned {
             return Err(Failure::usage(format!("`--{flag}` requires `--lr auto`")));

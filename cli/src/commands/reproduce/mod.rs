@@ -93,6 +93,7 @@ fn experiment(flags: &ReproduceFlags, row: &Row, lr: f64, seed: u64) -> Outcome<
     let default_max = row.paper.map_or(1_000, |rounds| rounds + rounds / 2).max(ROUNDS_MIN);
     federated.rounds = Some(flags.rounds_max.unwrap_or(default_max));
     Ok(Experiment {
+        cluster: None,
         directory: flags.out.join(format!("{}-rate-{lr}-seed-{seed}", row.directory_name())),
         config: RunConfig::without_checkpoints(Workload::BuiltIn, settings, Given::default()),
         stop_at: Some(row.target),

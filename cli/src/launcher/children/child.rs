@@ -18,6 +18,7 @@ use windlass_transport::Role;
 use super::program::{Exited, Program, name_of};
 use super::tail::{Lines, Tail};
 use crate::error::{OrExit, Outcome};
+use crate::hosts::{self, RemoteEvent, RemoteHost};
 
 /// How long output is still read after the process exits. It takes longer only if another process has inherited
 /// the pipes.
@@ -43,6 +44,31 @@ struct Log {
     tail: Tail,
 }
 
+/// One output stream of a process.
+struct Output {
+    log: Arc<Mutex<Log>>,
+    lines: Lines,
+    first_line: Option<oneshot::Sender<String>>,
+}
+
+impl Output {
+    fn add(&mut self, bytes: &[u8]) {
+        let mut log = self.log.lock();
+        // A full disk must not stop the run.
+        let _ = log.file.write_all(bytes);
+        self.lines.push(bytes, &mut log.tail);
+        if let Some(line) = &self.lines.first
+            && let Some(sender) = self.first_line.take()
+        {
+            let _ = sender.send(line.clone());
+        }
+    }
+
+    fn end(mut self) {
+        self.lines.end(&mut self.log.lock().tail);
+    }
+}
+
 /// Starts a process in its own process group, so that Ctrl-C reaches only the launcher.
 pub(super) fn start(
     role: Role,
@@ -52,6 +78,13 @@ pub(super) fn start(
 ) -> Outcome<(Child, oneshot::Receiver<String>)> {
     let file = OpenOptions::new().create(true).append(true).open(log);
     let file = file.or_fail(Exit::System, format!("could not write the log {}", log.display()))?;
+    let log = Arc::new(Mutex::new(Log { file, tail: Tail::default() }));
+    let (first_sender, first_line) = oneshot::channel();
+    let output = |first_line| Output { log: Arc::clone(&log), lines: Lines::default(), first_line };
+    let (out, errors) = (output(Some(first_sender)), output(None));
+    if let Some(host) = &program.host {
+        return Ok((start_remote(role, program, host, [out, errors], exits), first_line));
+    }
     let mut child = Command::new(&program.file)
         .args(&program.arguments)
         .envs(program.environment.iter().map(|(name, value)| (name, value)))
@@ -63,16 +96,13 @@ pub(super) fn start(
         .spawn()
         .or_fail(Exit::System, format!("could not start {} ({})", name_of(role), program.file.display()))?;
     let (pid, stdin) = (child.id().expect("it has not been waited for"), child.stdin.take());
-    let log = Arc::new(Mutex::new(Log { file, tail: Tail::default() }));
-    let (first_sender, first_line) = oneshot::channel();
     let echoes = program.echoes_output;
-    let stdout = child.stdout.take().map(|stream| {
-        tokio::spawn(copy_to_log(stream, Arc::clone(&log), Some(first_sender), echoes.then(std::io::stdout)))
-    });
+    let stdout = child
+        .stdout
+        .take()
+        .map(|stream| tokio::spawn(copy_to_log(stream, out, echoes.then(std::io::stdout))));
     let stderr = child.stderr.take();
-    let stderr = stderr.map(|stream| {
-        tokio::spawn(copy_to_log(stream, Arc::clone(&log), None, echoes.then(std::io::stderr)))
-    });
+    let stderr = stderr.map(|stream| tokio::spawn(copy_to_log(stream, errors, echoes.then(std::io::stderr))));
     let (signals, mut queue) = mpsc::unbounded_channel();
     tokio::spawn(async move {
         let status = loop {
@@ -90,10 +120,42 @@ pub(super) fn start(
         let last_lines = if echoes { Vec::new() } else { log.lock().tail.lines() };
         // Waiting fails only if something else has reaped the process, and nothing in this program does.
         if let Ok(status) = status {
-            let _ = exits.send(Exited { role, pid, status, last_lines });
+            let _ = exits.send(Exited { role, host: None, pid, status, last_lines });
         }
     });
     Ok((Child { signals, _stdin: stdin }, first_line))
+}
+
+fn start_remote(
+    role: Role,
+    program: &Program,
+    host: &RemoteHost,
+    [mut out, mut errors]: [Output; 2],
+    exits: mpsc::UnboundedSender<Exited>,
+) -> Child {
+    let Program { file, arguments, environment, socket, .. } = program.clone();
+    let command = hosts::Command {
+        program: file.into(),
+        arguments,
+        environment,
+        socket: socket.as_ref().map(|_| host.socket(role)),
+    };
+    let (mut process, host) = (host.start(command, socket), Some(host.name().to_owned()));
+    let (signals, mut queue) = mpsc::unbounded_channel();
+    tokio::spawn(async move {
+        let (pid, status) = loop {
+            match process.next(&mut queue).await {
+                Some(RemoteEvent::Stdout(bytes)) => out.add(&bytes),
+                Some(RemoteEvent::Stderr(bytes)) => errors.add(&bytes),
+                Some(RemoteEvent::Exited { pid, status }) => break (pid, status),
+                None => return,
+            }
+        };
+        let log = Arc::clone(&out.log);
+        [out, errors].into_iter().for_each(Output::end);
+        let _ = exits.send(Exited { role, host, pid, status, last_lines: log.lock().tail.lines() });
+    });
+    Child { signals, _stdin: None }
 }
 
 fn send(child: &tokio::process::Child, signal: Signal) {
@@ -103,28 +165,15 @@ fn send(child: &tokio::process::Child, signal: Signal) {
     }
 }
 
-/// Copies a stream to the log, and to `echo`, as it arrives. Sends its first line to `first_line`.
-async fn copy_to_log(
-    mut stream: impl AsyncRead + Unpin,
-    log: Arc<Mutex<Log>>,
-    mut first_line: Option<oneshot::Sender<String>>,
-    mut echo: Option<impl Write>,
-) {
-    let (mut buffer, mut lines) = (vec![0; 8192], Lines::default());
+/// Copies a stream to the log, and to `echo`, as it arrives.
+async fn copy_to_log(mut stream: impl AsyncRead + Unpin, mut output: Output, mut echo: Option<impl Write>) {
+    let mut buffer = vec![0; 8192];
     while let Ok(count @ 1..) = stream.read(&mut buffer).await {
-        let bytes = &buffer[..count];
-        // Neither a closed terminal nor a full disk may stop the run.
+        // A closed terminal must not stop the run.
         if let Some(echo) = &mut echo {
-            let _ = echo.write_all(bytes).and_then(|()| echo.flush());
+            let _ = echo.write_all(&buffer[..count]).and_then(|()| echo.flush());
         }
-        let mut log = log.lock();
-        let _ = log.file.write_all(bytes);
-        lines.push(bytes, &mut log.tail);
-        if let Some(line) = &lines.first
-            && let Some(sender) = first_line.take()
-        {
-            let _ = sender.send(line.clone());
-        }
+        output.add(&buffer[..count]);
     }
-    lines.end(&mut log.lock().tail);
+    output.end();
 }

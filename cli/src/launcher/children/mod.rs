@@ -167,7 +167,7 @@ mod tests {
 
     fn program(file: &str, arguments: &[&str]) -> Program {
         let arguments = arguments.iter().map(Into::into).collect();
-        Program { file: file.into(), arguments, environment: Vec::new(), echoes_output: false }
+        Program { file: file.into(), arguments, ..Program::default() }
     }
 
     fn shell(script: &str) -> Program {

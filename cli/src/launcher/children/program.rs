@@ -8,8 +8,10 @@ use std::process::ExitStatus;
 use rustix::process::Signal;
 use windlass_transport::Role;
 
+use crate::hosts::RemoteHost;
+
 /// A program with its arguments.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Program {
     pub(crate) file: PathBuf,
     pub(crate) arguments: Vec<OsString>,
@@ -17,12 +19,18 @@ pub(crate) struct Program {
     pub(crate) environment: Vec<(OsString, OsString)>,
     /// Whether its output goes to the terminal as well as to its log.
     pub(crate) echoes_output: bool,
+    /// The host that it runs on, if not this one.
+    pub(crate) host: Option<RemoteHost>,
+    /// The socket on which the launcher waits for a script.
+    pub(crate) socket: Option<PathBuf>,
 }
 
 /// The exit of a process.
 #[derive(Debug)]
 pub(crate) struct Exited {
     pub(crate) role: Role,
+    /// The name of its host, if that is not this one.
+    pub(crate) host: Option<String>,
     pub(crate) pid: u32,
     pub(crate) status: ExitStatus,
     /// The end of its log, unless that has already been echoed.
@@ -55,7 +63,8 @@ impl Exited {
 
     /// Which process ended, and how.
     pub(crate) fn message(&self) -> String {
-        format!("{} {}", name_of(self.role), self.how())
+        let host = self.host.as_ref().map(|host| format!(" on {host}")).unwrap_or_default();
+        format!("{}{host} {}", name_of(self.role), self.how())
     }
 }
 
@@ -79,7 +88,7 @@ mod tests {
     fn exit_codes_and_signals_are_described() {
         let message = |raw| {
             let (role, status) = (Role::Server(ServerId(0)), ExitStatus::from_raw(raw));
-            Exited { role, pid: 1, status, last_lines: Vec::new() }.message()
+            Exited { role, host: None, pid: 1, status, last_lines: Vec::new() }.message()
         };
         assert_eq!(message(5 << 8), "server 0 exited with code 5");
         assert_eq!(message(9), "server 0 was killed by signal 9 (SIGKILL)");

@@ -55,6 +55,9 @@ struct Record {
     /// The key of a script's run.
     #[serde(default, skip_serializing_if = "Value::is_null")]
     key: Value,
+    /// The hosts of `--hosts`.
+    #[serde(default, skip_serializing_if = "Value::is_null")]
+    hosts: Value,
     /// The user's modules that the script imported.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     sources: FileHashes,
@@ -89,14 +92,18 @@ pub(super) enum Lookup {
 
 /// Looks for a matching run in `base`, `base.2`, `base.3` and so on. Failing that, it frees the first directory
 /// whose run left no result, or names the next one.
-pub(super) async fn look_up(base: &Path, key: &Key, time_limit: Duration) -> Outcome<Lookup> {
+pub(super) async fn look_up(
+    base: &Path,
+    (key, hosts): (&Key, &Value),
+    time_limit: Duration,
+) -> Outcome<Lookup> {
     let (mut directory, mut without_result) = (base.to_owned(), None);
     for number in 2.. {
         if !directory.exists() {
             break;
         }
         let has_result = match read_record(&directory)? {
-            Some(record) if record.is_reusable(&directory, key, time_limit) => {
+            Some(record) if record.hosts == *hosts && record.is_reusable(&directory, key, time_limit) => {
                 return Ok(Lookup::Finished(directory, record.ended));
             }
             Some(record) if !matches!(record.ended, RunStatus::Failed { .. }) => true,
@@ -115,9 +122,14 @@ pub(super) async fn look_up(base: &Path, key: &Key, time_limit: Duration) -> Out
 }
 
 /// Records how a run has ended.
-pub(super) fn store(directory: &Path, key: Key, sources: FileHashes, status: &RunStatus) -> Outcome<()> {
+pub(super) fn store(
+    directory: &Path,
+    (key, hosts): (Key, Value),
+    sources: FileHashes,
+    status: &RunStatus,
+) -> Outcome<()> {
     let key = if let Key::Script(key) = key { key } else { Value::Null };
-    let text = serde_json::to_string(&Record { format: FORMAT, ended: status.clone(), key, sources })
+    let text = serde_json::to_string(&Record { format: FORMAT, ended: status.clone(), key, hosts, sources })
         .or_exit(Exit::System)?;
     run_dir::write_whole(directory, RECORD_FILE, &text)
 }

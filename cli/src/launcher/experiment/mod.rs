@@ -4,6 +4,7 @@ mod cache;
 mod modules;
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use windlass_common::exit::{Exit, FailureKind};
@@ -15,6 +16,8 @@ use super::signals::Interrupts;
 use crate::config::RunConfig;
 use crate::error::{Failure, Outcome};
 use crate::evaluation::evaluator::EvalTiming;
+use crate::hosts::Cluster;
+use crate::reporting::RunRecord;
 use cache::{Key, Lookup};
 use modules::ImportedModules;
 
@@ -32,6 +35,7 @@ pub(crate) struct Experiment {
     /// The test accuracy at which the run stops early.
     pub(crate) stop_at: Option<f64>,
     pub(crate) time_limit: Duration,
+    pub(crate) cluster: Option<Arc<Cluster>>,
 }
 
 /// An experiment that has ended.
@@ -58,7 +62,8 @@ impl Experiment {
                 (Key::Plan(Box::new(planned.plan.clone())), Some(planned))
             }
         };
-        let directory = match cache::look_up(&self.directory, &key, self.time_limit).await? {
+        let hosts = self.cluster.as_deref().map(Cluster::key).unwrap_or_default();
+        let directory = match cache::look_up(&self.directory, (&key, &hosts), self.time_limit).await? {
             Lookup::Free(directory) => directory,
             Lookup::Finished(directory, status) => {
                 return Ok(ExperimentResult { directory, status, is_cached: true });
@@ -70,7 +75,8 @@ impl Experiment {
         };
         let modules = ImportedModules::new()?;
         let run = prepare(&self.config, start, self.options(modules.file()), interrupts).await?;
-        if run.model_spec.as_ref().is_some_and(|script| !script.evaluates) {
+        let logs_metrics = run.planned.plan.is_process_group();
+        if run.model_spec.as_ref().is_some_and(|script| !script.evaluates && !logs_metrics) {
             return Err(Failure::usage("`compare` requires an evaluation function")
                 .with_hint("pass `evaluate=` to `join()`"));
         }
@@ -83,7 +89,14 @@ impl Experiment {
                 None => RunStatus::Failed { reason: failure.message() },
             },
         };
-        cache::store(&directory, key, modules.hashes()?, &status)?;
+        if let Some(cluster) = &self.cluster {
+            // Some modes complete without a lost host, and such a run must not be reused.
+            interrupts.race(cluster.end_run()).await?;
+        }
+        if logs_metrics && status == RunStatus::Completed {
+            check_logged_metrics(&directory)?;
+        }
+        cache::store(&directory, (key, hosts), modules.hashes()?, &status)?;
         Ok(ExperimentResult { directory, status, is_cached: false })
     }
 
@@ -102,7 +115,19 @@ impl Experiment {
             json: false,
             started: SystemTime::now(),
             node: None,
+            cluster: self.cluster.clone(),
             modules_file: Some(modules_file.to_owned()),
         }
+    }
+}
+
+fn check_logged_metrics(directory: &Path) -> Outcome<()> {
+    match RunRecord::read(directory)?.final_metrics().map(|metrics| metrics.accuracy) {
+        None => Err(Failure::usage("`compare` requires a torchrun script to log a metric")
+            .with_hint("after each evaluation, call `windlass.log(accuracy=...)` or `windlass.log(test_loss=...)` on rank 0")),
+        Some(Some(accuracy)) if accuracy > 1.0 => {
+            Err(Failure::usage(format!("the script logged an accuracy of {accuracy}")).with_hint("log a fraction from 0 to 1"))
+        }
+        Some(_) => Ok(()),
     }
 }

@@ -2,18 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 
 use windlass_common::exit::Exit;
 use windlass_common::ids::{ServerId, WorkerId};
-use windlass_common::plan::{Goal, Plan};
-use windlass_transport::{CONGESTION_CONTROL_VARIABLE, CongestionControl, Identity, Role};
-use windlass_worker::client::PLAN_COPY_VARIABLE;
+use windlass_common::plan::Plan;
+use windlass_transport::{CONGESTION_CONTROL_VARIABLE, CongestionControl, Identity, Role, is_local, notices};
 
 use super::rank::{LocalRank, Rank};
 use super::shared;
 use crate::error::{Failure, OrExit, Outcome};
+use crate::hosts::{host_and_port, hostname};
 use crate::launcher::identities::{self, Identities};
 use crate::run_dir::COORDINATOR_FILE;
 
@@ -65,6 +65,8 @@ pub(crate) struct NodeSpec {
     pub(crate) listen: SocketAddr,
     /// The name or address at which other nodes reach this one; `None` if there are no others.
     pub(crate) host: Option<String>,
+    /// The name or address at which its server is announced, if not the one that the coordinator sees.
+    pub(crate) advertise: Option<String>,
     /// The address of server 0, or the file that holds it. On rank 0 it is empty until the server has started.
     pub(crate) coordinator: String,
     /// The path of the data on this node, if it is known before the plan arrives.
@@ -81,8 +83,10 @@ pub(crate) struct Node {
     /// How many of the ranks that the run starts with have no worker. They are the last ones.
     pub(crate) server_nodes: u32,
     pub(crate) congestion_control: CongestionControl,
-    /// The file in which this rank's worker leaves the plan, if the rank cannot read that of rank 0.
-    pub(crate) plan_copy: Option<PathBuf>,
+    /// The value of `--advertise`.
+    pub(crate) advertise: Option<String>,
+    /// The directory in which this rank's processes leave their notices.
+    pub(crate) notices: PathBuf,
 }
 
 impl Node {
@@ -111,20 +115,26 @@ impl Node {
     }
 
     /// The variables that this node's servers and workers need.
-    pub(crate) fn environment(&self) -> Vec<(OsString, OsString)> {
-        let plan_copy = self.plan_copy.iter().map(|file| (PLAN_COPY_VARIABLE.into(), file.into()));
-        plan_copy
-            .chain([(CONGESTION_CONTROL_VARIABLE.into(), self.congestion_control.to_string().into())])
-            .collect()
+    pub(crate) fn environment(&self) -> [(OsString, OsString); 2] {
+        [
+            (CONGESTION_CONTROL_VARIABLE.into(), self.congestion_control.to_string().into()),
+            (notices::VARIABLE.into(), self.notices.clone().into()),
+        ]
+    }
+
+    /// Whether the ranks meet on loopback, so that all of them are on this machine.
+    pub(crate) fn is_on_loopback(&self) -> bool {
+        let host = self.rendezvous.host();
+        host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
     }
 
     /// This rank's place among those on the same machine.
     pub(crate) fn local_rank(&self) -> LocalRank {
-        let host = self.rendezvous.host();
-        // Ranks that meet on loopback are all on this machine.
-        let is_loopback = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        let (index, count) =
-            if is_loopback { (self.worker().map_or(0, |worker| worker.0), self.workers()) } else { (0, 1) };
+        let (index, count) = if self.is_on_loopback() {
+            (self.worker().map_or(0, |worker| worker.0), self.workers())
+        } else {
+            (0, 1)
+        };
         self.rank.local.unwrap_or(LocalRank::new(index, count))
     }
 
@@ -145,20 +155,6 @@ impl Node {
         Ok((NodeSpec { coordinator: String::new(), data: Some(plan.data.path.clone()), ..spec }, observer))
     }
 
-    /// Checks that the run can stop at a target. Without rounds or a strategy, it does so by way of a checkpoint,
-    /// and tells the other ranks through a file.
-    ///
-    /// # Errors
-    /// If that would need a shared directory, and there is none.
-    pub(crate) fn check_target(&self, plan: &Plan) -> Outcome<()> {
-        if self.shares_directory() || plan.training.share.is_some() || matches!(plan.goal(), Goal::Rounds(_))
-        {
-            return Ok(());
-        }
-        Err(Failure::usage("with `--coordinator`, `--target` requires `--mode fedavg`")
-            .with_hint("in other modes, the nodes need a shared run directory to stop early"))
-    }
-
     /// Tells the other ranks that the run is about to stop because it has reached its target.
     pub(crate) fn announce_target(&self, directory: &Path) -> Outcome<()> {
         if self.shares_directory() { shared::record_target(directory) } else { Ok(()) }
@@ -171,7 +167,13 @@ impl Node {
         let roles = Vec::from_iter(server.into_iter().chain([self.main_role()]));
         let (port, coordinator) = match &self.rendezvous {
             Rendezvous::Directory { .. } => (0, directory.join(COORDINATOR_FILE).display().to_string()),
-            Rendezvous::Address { host, port, .. } => (*port, host_and_port(host, *port)),
+            Rendezvous::Address { host, port, .. } => {
+                // Rank 0 needs that very port, and may start later than another rank on its machine.
+                let is_here =
+                    || (host.as_str(), *port).to_socket_addrs().is_ok_and(|mut all| all.any(is_local));
+                let is_taken = rank > 0 && (self.local_rank().index > 0 || is_here());
+                (port.saturating_add(is_taken.into()), host_and_port(host, *port))
+            }
         };
         let file = |role| match &self.rendezvous {
             Rendezvous::Directory { .. } => {
@@ -186,6 +188,7 @@ impl Node {
             identities: Identities::Files(files),
             listen: SocketAddr::new(listen_ip(host), port),
             host: Some(host.to_owned()),
+            advertise: self.advertise.clone(),
             coordinator,
             data: None,
             model_copy: None,
@@ -199,18 +202,8 @@ impl Node {
     }
 }
 
-/// The name of this machine.
-pub(crate) fn hostname() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
-}
-
-/// Formats `host:port`, with brackets around an IPv6 address.
-pub(crate) fn host_and_port(host: &str, port: u16) -> String {
-    host.parse().map_or_else(|_| format!("{host}:{port}"), |ip| SocketAddr::new(ip, port).to_string())
-}
-
 /// Servers listen on all interfaces, unless the ranks meet on loopback.
-fn listen_ip(host: &str) -> IpAddr {
+pub(crate) fn listen_ip(host: &str) -> IpAddr {
     match host.parse() {
         Ok(ip) if IpAddr::is_loopback(&ip) => ip,
         Ok(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
@@ -219,7 +212,7 @@ fn listen_ip(host: &str) -> IpAddr {
 }
 
 /// Finds the identity of a role among files and directories.
-fn find_identity(paths: &[PathBuf], role: Role) -> Outcome<PathBuf> {
+pub(super) fn find_identity(paths: &[PathBuf], role: Role) -> Outcome<PathBuf> {
     for path in paths {
         let file = identities::file(path, role);
         if path.is_dir() && file.exists() {
@@ -247,7 +240,8 @@ mod tests {
             rank,
             server_nodes: 0,
             congestion_control: CongestionControl::default(),
-            plan_copy: None,
+            advertise: None,
+            notices: PathBuf::new(),
         }
     }
 
@@ -269,12 +263,12 @@ mod tests {
             authority.issue(*role).unwrap().save(file).unwrap();
         }
         for paths in [files.to_vec(), vec![directory.path().to_owned()]] {
-            let spec = node(1, Some("node0:7171"), &paths, None).spec(run, 2).unwrap();
+            let spec = node(1, Some("192.0.2.7:7171"), &paths, None).spec(run, 2).unwrap();
             assert_eq!(
                 (&spec.roles[..], spec.coordinator.as_str(), spec.listen.port()),
-                (&roles[..], "node0:7171", 7171)
+                (&roles[..], "192.0.2.7:7171", 7171)
             );
-            let missing = node(3, Some("node0:7171"), &paths, None).spec(run, 2).unwrap_err();
+            let missing = node(3, Some("192.0.2.7:7171"), &paths, None).spec(run, 2).unwrap_err();
             assert!(missing.exit == Exit::Usage && missing.to_string().contains("--identity worker-3.pem"));
         }
         assert!(Rendezvous::new(Some("node0"), &[], None).is_err());

@@ -4,12 +4,13 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 use windlass_common::codec::Codec;
+use windlass_common::ids::WorkerId;
 use windlass_common::plan::{Every, Membership, Mode, Partition, Plan, Share};
 
 use super::options::ScriptOptions;
 use super::resources;
 use crate::args::ModeName;
-use crate::launcher::rendezvous::{LocalRank, Node};
+use crate::hosts::Hardware;
 
 /// The launcher's first message to a process.
 #[derive(Clone, Debug, Serialize)]
@@ -29,7 +30,7 @@ pub(super) struct Hello {
     clients: u32,
     /// Whether it is a site of a study. One that sends its parameters is being described.
     is_site: bool,
-    /// Whether the worker has a launcher of its own, under `windlass join`.
+    /// Whether the worker is on one of several nodes, whose files may differ.
     is_node: bool,
     /// Whether the servers' optimizer has weight decay.
     has_weight_decay: bool,
@@ -47,6 +48,8 @@ pub(super) struct Hello {
     syncs_in_background: bool,
     /// The run directory, where the worker saves what it needs after a restart.
     directory: PathBuf,
+    /// The name of the run directory in the user's command.
+    directory_name: String,
     /// Where the worker saves the final model if the run is a federation.
     model_copy: Option<PathBuf>,
     init_from: Option<PathBuf>,
@@ -60,7 +63,7 @@ pub(super) struct Hello {
     /// In federated modes without rounds, a limit on the updates of all clients together.
     client_updates: Option<u64>,
     /// What torchrun would tell a process about its node and its restarts.
-    pub(super) local_rank: u32,
+    local_rank: u32,
     local_size: u32,
     pub(super) restarts: u32,
     restarts_max: u32,
@@ -75,7 +78,7 @@ impl Hello {
         let interval = plan.training.interval;
         let every = interval.map(|interval| interval.every);
         let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-        let local = options.node.as_ref().map_or(LocalRank::new(0, plan.cluster.workers), Node::local_rank);
+        let local = options.local_rank(WorkerId(0), plan.cluster.workers);
         let hello = Self {
             rank: 0,
             size: plan.cluster.workers,
@@ -87,7 +90,7 @@ impl Hello {
             partition: plan.clients.partition.to_string(),
             clients: plan.cluster.workers_max(),
             is_site: false,
-            is_node: options.node.is_some(),
+            is_node: options.node.is_some() || options.cluster.is_some(),
             has_weight_decay: { plan.optimizer }.weight_decay_mut().is_some_and(|decay| *decay != 0.0),
             is_elastic: plan.cluster.membership != Membership::Fixed,
             is_compressed: [plan.codecs.push, plan.codecs.pull] != [Codec::F32; 2],
@@ -98,6 +101,7 @@ impl Hello {
             every_seconds: if let Some(Every::Seconds(seconds)) = every { Some(seconds) } else { None },
             syncs_in_background: interval.map_or(plan.mode.in_flight(), |interval| interval.in_flight) > 1,
             directory: absolute(run),
+            directory_name: absolute(run).file_name().unwrap_or_default().to_string_lossy().into_owned(),
             model_copy: options.node.as_ref().and_then(|node| node.model_copy(&absolute(run))),
             init_from: options.init_from.as_deref().map(absolute),
             extends: options.extends,
@@ -110,9 +114,25 @@ impl Hello {
             restarts: 0,
             restarts_max: options.restarts,
             name: plan.name.clone(),
-            all_gpus: resources::divided_gpus(local),
+            all_gpus: resources::divided_gpus(local, &Hardware::here()),
         };
         if options.is_site { hello.for_site() } else { hello }
+    }
+
+    /// The message for one worker. On another host, this also creates its directory.
+    pub(super) fn for_worker(&self, worker: WorkerId, options: &ScriptOptions) -> Self {
+        let local = options.local_rank(worker, self.size);
+        let hello = Self { rank: worker.0, local_rank: local.index, local_size: local.count, ..self.clone() };
+        let Some(host) = options.remote(worker) else { return hello };
+        Self {
+            directory: host
+                .create_state_directory(&self.directory, options.sends_parameters && !options.extends),
+            // The result of a run is only on the first host. The others get it from the servers.
+            init_from: options.init_from.clone().filter(|_| !options.extends).map(|file| host.resolve(&file)),
+            extends: false,
+            all_gpus: resources::divided_gpus(local, host.hardware()),
+            ..hello
+        }
     }
 
     /// A site trains on all of its data, as the only worker that it knows of.

@@ -26,10 +26,11 @@ use windlass_worker::client::JoinOptions;
 use windlass_worker::loading::report_loading;
 
 use super::children::{Children, Program, name_of};
-use super::rendezvous::{LocalRank, Node};
+use super::rendezvous::Node;
 use super::signals::Interrupts;
 use crate::config::ModelSpec;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
+use crate::hosts::{Hardware, RemoteHost};
 use crate::run_dir::MODEL_FILE;
 use evaluator::ScriptEvaluator;
 use hello::Hello;
@@ -53,12 +54,10 @@ pub(super) struct Script {
     command: Vec<OsString>,
     /// The greeting of worker 0.
     hello: Hello,
-    /// The workers on this node.
+    /// The workers that this launcher starts.
     workers: Vec<WorkerId>,
-    /// This launcher's place on the machine, under `windlass join`.
-    local_rank: Option<LocalRank>,
-    /// The variables that every process gets.
-    environment: Vec<(OsString, OsString)>,
+    options: ScriptOptions,
+    hardware: Hardware,
     sockets: Sockets,
     requests: Arc<Requests>,
     evaluator: Option<ScriptEvaluator>,
@@ -97,16 +96,14 @@ impl ScriptWorkers {
         }
         let hello = Hello::new(plan, run, &options);
         let requests = Arc::new(Requests::new(run, &plan.cluster, options.restarts));
-        let sockets = Sockets::listen(directory.path(), run, &hello, &workers, &requests)?;
-        let (command, local_rank) = (command.to_vec(), node.map(Node::local_rank));
-        let modules = options.modules_file.iter().map(|file| (MODULES_VARIABLE.into(), file.into()));
-        let environment = node.into_iter().flat_map(Node::environment).chain(modules).collect();
+        let greetings = workers.iter().map(|&worker| hello.for_worker(worker, &options)).collect();
+        let sockets = Sockets::listen(directory.path(), run, greetings, &requests)?;
         let script = Script {
-            command,
+            command: command.to_vec(),
             hello,
             workers,
-            local_rank,
-            environment,
+            options,
+            hardware: Hardware::here(),
             sockets,
             requests,
             evaluator: None,
@@ -199,18 +196,16 @@ impl Script {
     }
 
     /// Tells a worker where the servers are. Until its process declares its model or `exited` resolves, the
-    /// coordinator is told that it is loading.
+    /// coordinator is told through `options` that it is loading.
     pub(super) fn admit(
         &self,
         worker: WorkerId,
         admission: Admission,
+        options: Option<JoinOptions>,
         exited: impl Future<Output = ()> + Send + 'static,
     ) {
-        // The identity is read now, because a temporary file is removed once training starts. If it cannot be read,
-        // the script reports that.
-        let options = JoinOptions::new(&admission.coordinator, &admission.identity);
         self.sockets.admit(worker, admission);
-        let (Ok(options), delay) = (options, self.report_after) else { return };
+        let (Some(options), delay) = (options, self.report_after) else { return };
         let declared = self.requests.declaration_of(Role::Worker(worker));
         let reporting = async move {
             tokio::time::sleep(delay).await;
@@ -267,17 +262,28 @@ impl Script {
     }
 
     fn process(&self, socket: &Path, worker: WorkerId, echoes_output: bool) -> Program {
-        let mut environment =
-            resources::environment(self.local_rank.unwrap_or(LocalRank::new(worker.0, self.hello.size)));
-        environment.push((SOCKET_VARIABLE.into(), socket.into()));
-        environment.extend(self.environment.clone());
+        let (options, host) = (&self.options, self.options.remote(worker));
+        let hardware = host.as_ref().map_or(&self.hardware, RemoteHost::hardware);
+        let mut environment = resources::environment(options.local_rank(worker, self.hello.size), hardware);
+        let its_socket = host.as_ref().map_or(socket.to_owned(), |host| host.socket(Role::Worker(worker)));
+        environment.push((SOCKET_VARIABLE.into(), its_socket.into()));
+        environment.extend(options.node.iter().flat_map(Node::environment));
+        let modules = options.modules_file.iter().filter(|_| host.is_none());
+        environment.extend(modules.map(|file| (MODULES_VARIABLE.into(), file.into())));
         environment.push((SEED_VARIABLE.into(), self.hello.seed.to_string().into()));
         // Otherwise Python buffers what it prints to a pipe, and each worker iterates over a set in another order.
         let defaults = [("PYTHONUNBUFFERED", 1), ("PYTHONHASHSEED", self.hello.seed % (1 << 32))];
         let unset = defaults.into_iter().filter(|(name, _)| std::env::var_os(name).is_none());
         environment.extend(unset.map(|(name, value)| (name.into(), value.to_string().into())));
         let (file, arguments) = self.command.split_first().expect("a command is not empty");
-        Program { file: file.into(), arguments: arguments.to_vec(), environment, echoes_output }
+        Program {
+            file: file.into(),
+            arguments: arguments.to_vec(),
+            environment,
+            echoes_output,
+            host,
+            socket: Some(socket.to_owned()),
+        }
     }
 }
 

@@ -1,9 +1,14 @@
 //! Describes how a script is launched.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use windlass_common::ids::WorkerId;
+use windlass_transport::Role;
+
+use crate::hosts::{Cluster, RemoteHost};
 use crate::launcher::options::LaunchOptions;
-use crate::launcher::rendezvous::Node;
+use crate::launcher::rendezvous::{LocalRank, Node};
 use crate::run_dir::MODEL_FILE;
 
 /// What a script's processes need to know besides the plan.
@@ -16,6 +21,7 @@ pub(crate) struct ScriptOptions {
     /// Whether the servers start from the parameters that the script declares.
     pub(super) sends_parameters: bool,
     pub(super) node: Option<Node>,
+    pub(super) cluster: Option<Arc<Cluster>>,
     pub(super) restarts: u32,
     pub(super) modules_file: Option<PathBuf>,
     pub(super) client_updates: Option<u64>,
@@ -28,11 +34,24 @@ impl ScriptOptions {
     pub(crate) fn new(launch: &LaunchOptions) -> Self {
         Self {
             node: launch.node.clone(),
+            cluster: launch.cluster.clone(),
             restarts: launch.restarts,
             modules_file: launch.modules_file.clone(),
             client_updates: launch.client_updates,
             ..Self::default()
         }
+    }
+
+    /// The place of one of this many workers among those on its machine.
+    pub(super) fn local_rank(&self, worker: WorkerId, workers: u32) -> LocalRank {
+        let (index, count) =
+            self.cluster.as_ref().map_or((worker.0, workers), |hosts| hosts.local_rank(worker, workers));
+        self.node.as_ref().map_or(LocalRank::new(index, count), Node::local_rank)
+    }
+
+    /// The host of a worker, unless it is this one.
+    pub(super) fn remote(&self, worker: WorkerId) -> Option<RemoteHost> {
+        self.cluster.as_ref()?.remote(Role::Worker(worker))
     }
 
     /// The options of the script of a site.

@@ -2,40 +2,28 @@
 
 use std::ffi::OsString;
 
-use crate::evaluation::scorer::all_cores;
+use crate::hosts::Hardware;
 use crate::launcher::rendezvous::LocalRank;
-
-/// The GPUs that a process may use, as a comma-separated list.
-const GPUS_VARIABLE: &str = "CUDA_VISIBLE_DEVICES";
-/// The number of threads that numerical libraries use.
-const THREADS_VARIABLE: &str = "OMP_NUM_THREADS";
 
 /// The environment that gives a worker its share. `"cuda"` is then a different device in each worker. A number of
 /// threads that the user has set is respected.
-pub(super) fn environment(local: LocalRank) -> Vec<(OsString, OsString)> {
+pub(super) fn environment(local: LocalRank, hardware: &Hardware) -> Vec<(OsString, OsString)> {
     let threads =
-        std::env::var_os(THREADS_VARIABLE).is_none().then(|| threads(local, all_cores()).to_string());
-    let variables = [(THREADS_VARIABLE, threads), (GPUS_VARIABLE, assign_gpus(&visible_gpus(), local))];
+        (!hardware.has_thread_count).then(|| threads(local, hardware.machine.cores as usize).to_string());
+    let variables = [
+        (Hardware::THREADS_VARIABLE, threads),
+        (Hardware::GPUS_VARIABLE, assign_gpus(&hardware.gpus, local)),
+    ];
     variables.into_iter().filter_map(|(name, value)| Some((name.into(), value?.into()))).collect()
 }
 
 /// All GPUs of the node, if [`environment`] gives a worker only some of them.
-pub(super) fn divided_gpus(local: LocalRank) -> Option<String> {
-    let all = visible_gpus();
-    assign_gpus(&all, local).map(|_| all.join(","))
+pub(super) fn divided_gpus(local: LocalRank, hardware: &Hardware) -> Option<String> {
+    assign_gpus(&hardware.gpus, local).map(|_| hardware.gpus.join(","))
 }
 
 fn threads(local: LocalRank, available: usize) -> usize {
     local.cores.map_or(available / local.count as usize, |cores| cores as usize).clamp(1, available)
-}
-
-fn visible_gpus() -> Vec<String> {
-    // This directory exists only on Linux with the NVIDIA driver.
-    let installed = || std::fs::read_dir("/proc/driver/nvidia/gpus").map_or(0, Iterator::count);
-    match std::env::var(GPUS_VARIABLE) {
-        Ok(list) => list.split(',').map(str::to_owned).collect(),
-        Err(_) => (0..installed()).map(|gpu| gpu.to_string()).collect(),
-    }
 }
 
 /// Every worker gets the same number of GPUs. If there are too few, they are assigned round-robin.

@@ -68,23 +68,22 @@ impl Sockets {
     pub(super) fn listen(
         directory: &Path,
         run: &Path,
-        hello: &Hello,
-        workers: &[WorkerId],
+        greetings: Vec<Hello>,
         requests: &Arc<Requests>,
     ) -> Outcome<Self> {
         let (admissions, (sender, declared)) = (Admissions::default(), mpsc::channel(1));
         // Only the first worker's declaration is used.
         let mut sender = Some(sender);
         let mut tasks = JoinSet::new();
-        for (offset, &worker) in (0..).zip(workers) {
+        for mut hello in greetings {
+            let worker = WorkerId(hello.rank);
             let listener = bind(&path(directory, worker))?;
-            let (mut hello, admissions, sender) = (hello.clone(), admissions.clone(), sender.take());
+            let (admissions, sender) = (admissions.clone(), sender.take());
             let (role, requests, run) = (Role::Worker(worker), Arc::clone(requests), run.to_owned());
-            hello.local_rank += offset;
             tasks.spawn(async move {
                 // One process at a time uses the socket. After a restart, the next one connects.
                 while let Ok((stream, _)) = listener.accept().await {
-                    (hello.rank, hello.starts_over) = (worker.0, requests.on_connect(role));
+                    hello.starts_over = requests.on_connect(role);
                     hello.restarts = requests.restarts_so_far(role);
                     let connection = Connection::new(stream, role, &requests);
                     if let Err(error) = serve(connection, &hello, &run, &admissions, sender.as_ref()).await {
@@ -281,7 +280,13 @@ mod tests {
         std::fs::create_dir(run.path().join(LOGS)).unwrap();
         let hello = Hello::new(&plan, run.path(), &ScriptOptions::default().starting(None));
         let requests = Arc::new(Requests::new(run.path(), &plan.cluster, 0));
-        let sockets = Sockets::listen(run.path(), run.path(), &hello, &[WORKER], &requests).unwrap();
+        let sockets = Sockets::listen(
+            run.path(),
+            run.path(),
+            vec![hello.for_worker(WORKER, &Default::default())],
+            &requests,
+        )
+        .unwrap();
         (run, requests, sockets)
     }
 

@@ -249,5 +249,6 @@ fn built_in(admission: Admission, data: PathBuf) -> Outcome<Program> {
         arguments: arguments.collect(),
         environment: vec![(LOG_VARIABLE.into(), log)],
         echoes_output: true,
+        ..Program::default()
     })
 }

@@ -260,7 +260,15 @@ impl Supervisor {
             MonitorEvent::Status(Err(error)) => self.on_disconnect(&error),
             MonitorEvent::Evaluator(event) => {
                 if let (Some(EvalEvent::Evaluated(evaluation, _)), false) = (&event, self.is_over) {
-                    let message = self.target.on_evaluation(evaluation, &self.plan, &mut self.monitor).await;
+                    let message = self
+                        .target
+                        .on_evaluation(
+                            evaluation,
+                            &self.plan,
+                            &mut self.monitor,
+                            self.processes.is_multi_node(),
+                        )
+                        .await;
                     message.iter().for_each(|message| self.progress.notice(message));
                 }
                 self.on_evaluator(event)?;

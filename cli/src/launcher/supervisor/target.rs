@@ -29,6 +29,7 @@ impl Target {
         evaluation: &Evaluation,
         plan: &Plan,
         monitor: &mut RunMonitor,
+        has_other_launchers: bool,
     ) -> Option<String> {
         // A rollback may undo the conclusion, so every evaluation that reaches the target repeats it.
         let (Self::Accuracy(target) | Self::Concluded(target)) = *self else { return None };
@@ -39,6 +40,10 @@ impl Target {
             }
             Goal::Rounds(_) => monitor.statuses()?.conclude().await.map(|()| Self::None),
             Goal::Examples(_) => {
+                if has_other_launchers {
+                    // They learn from this that the interruption is no failure. An error recurs in the next request.
+                    let _ = monitor.statuses()?.conclude().await;
+                }
                 monitor.request_checkpoint().await?.map(|request| Self::Saving(target, request))
             }
         };

@@ -126,6 +126,8 @@ fn files_are_read_and_written() {
         slow_pattern: SlowPattern::Rotate { steps: 5 },
         dropout: 0.25,
         link_rate: Some(LinkRate(100_000_000)),
+        link_latency: Some(LinkLatency(40_000)),
+        server_link_rate: Some(LinkRate(1_000_000)),
     };
     for emulation in [full, Heterogeneity::default()] {
         let text = toml::to_string(&emulation).unwrap();
@@ -151,6 +153,8 @@ fn what_is_out_of_range_is_named_by_its_flag() {
         ("--slow-pattern", Heterogeneity { slow_pattern: rotate, ..base }),
         ("--client-dropout", Heterogeneity { dropout: 1.0, ..base }),
         ("--client-dropout", Heterogeneity { dropout: -0.1, ..base }),
+        ("--link-latency", Heterogeneity { link_latency: Some(LinkLatency(1)), ..base }),
+        ("--server-link-rate", Heterogeneity { server_link_rate: Some(LinkRate(1)), ..base }),
         ("--link-rate", Heterogeneity { link_rate: Some(LinkRate(1)), ..base }),
     ] {
         let sentence = wrong.check(3).unwrap_err().to_string();

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use super::{LinkRate, SlowPattern, StepTime};
+use super::{LinkLatency, LinkRate, SlowPattern, StepTime};
 use crate::duration;
 use crate::text::written_as_text;
 
@@ -93,6 +93,20 @@ impl fmt::Display for LinkRate {
     }
 }
 
+impl FromStr for LinkLatency {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        text.parse().map(|Time(us)| Self(us))
+    }
+}
+
+impl fmt::Display for LinkLatency {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        Time(self.0).fmt(f)
+    }
+}
+
 /// A time in microseconds, written in the largest unit that fits.
 pub(super) struct Time(pub(super) u64);
 
@@ -123,4 +137,4 @@ fn with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     number.parse::<u64>().ok()?.checked_mul(*size)
 }
 
-written_as_text!(StepTime, SlowPattern, LinkRate);
+written_as_text!(StepTime, SlowPattern, LinkRate, LinkLatency);

@@ -1,16 +1,18 @@
 //! Opens connections, directly or through a tunnel, and tries again while that may help.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use windlass_common::ids::ServerId;
 
 use super::Endpoint;
 use crate::address::{is_local, resolve, tunneled};
 use crate::connection::Connection;
 use crate::error::{ConnectionLost, DENIED, TransportError, alert, objection, printable};
 use crate::incoming::DEFERRED;
+use crate::notices;
 use crate::quic_config::{self, Path};
 use crate::role::Role;
 use crate::tls::Service;
@@ -25,6 +27,10 @@ const UNANSWERED: (Duration, Duration) = (Duration::from_secs(1), Duration::from
 /// The pause after an attempt that failed at once. It begins with the first value and doubles up to the
 /// second.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
+/// A server that has not answered for this long is reported, while the attempts continue.
+const REPORT_AFTER: Duration = Duration::from_secs(6);
+/// How long a server on this node may take to answer.
+const LOOPBACK_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Endpoint {
     /// Opens a connection to the process with that role, and returns when both sides have accepted each
@@ -61,6 +67,7 @@ impl Endpoint {
         let mut deadline = Instant::now() + within;
         let (mut pause, mut patience) = (PAUSE.0, UNANSWERED.0);
         let mut last = "no response".to_owned();
+        let mut report_at = Some(Instant::now() + REPORT_AFTER);
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let tunneled = tunneled(place).await;
@@ -83,6 +90,13 @@ impl Endpoint {
                 }
                 Ok(Err(Failure::Final(error))) => return Err(error),
                 Ok(Err(Failure::NoAnswer)) => {
+                    if let Some(connection) = self.attempt_on_this_node(address, expected).await {
+                        return Ok(connection);
+                    }
+                    if dialer.is_none() && report_at.take_if(|at| *at <= Instant::now()).is_some() {
+                        tracing::info!(%address, %expected, "no answer over UDP so far; is the port open?");
+                        notices::leave(&format!("{}{expected}", notices::UNANSWERED), &address.to_string());
+                    }
                     (pause, patience) = (PAUSE.0, (patience * 2).min(UNANSWERED.1));
                 }
                 Ok(Err(Failure::Deferred)) => {
@@ -107,6 +121,19 @@ impl Endpoint {
                 });
             }
         }
+    }
+
+    /// A node often cannot reach its own floating IP address, at which the coordinator has announced its server. The
+    /// certificate shows whether that server is the one on this node.
+    async fn attempt_on_this_node(&self, announced: SocketAddr, expected: Role) -> Option<Connection> {
+        if expected == Role::Server(ServerId(0)) || is_local(announced) {
+            return None;
+        }
+        let address = (Ipv4Addr::LOCALHOST, announced.port()).into();
+        timeout(4 * LOOPBACK_TIMEOUT, self.attempt((address, None), expected, LOOPBACK_TIMEOUT))
+            .await
+            .ok()?
+            .ok()
     }
 
     async fn attempt(

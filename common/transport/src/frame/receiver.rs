@@ -9,6 +9,7 @@ use bytes::{Buf, Bytes};
 use rkyv::util::AlignedVec;
 use tokio::time::{Instant, sleep_until};
 
+use super::delay::DelayedStream;
 use super::error::{FrameError, FramePart};
 use super::gaps::{self, Run};
 use super::patience::patient;
@@ -28,7 +29,7 @@ enum Ahead {
 /// The receiving half of a stream of frames. Dropping it tells the peer to stop sending.
 #[derive(Debug)]
 pub struct FrameReceiver {
-    stream: OrderedStream,
+    stream: DelayedStream,
     /// Bytes that quinn has handed over and that nobody has read yet. It is asked once for each packet,
     /// however many runs that has.
     held: Bytes,
@@ -54,7 +55,7 @@ pub struct FrameReceiver {
 impl FrameReceiver {
     pub(crate) fn new(stream: OrderedStream, counters: Arc<Counters>, link: Arc<Link>) -> Self {
         Self {
-            stream,
+            stream: DelayedStream::Direct(stream),
             held: Bytes::new(),
             counters,
             link,
@@ -271,7 +272,7 @@ impl FrameReceiver {
     ) -> Result<usize, FrameError> {
         if self.held.is_empty() {
             let progress = Some(&self.counters.payload_arrived);
-            self.held = patient(patience, progress, self.stream.next(), halted).await?;
+            self.held = patient(patience, progress, self.stream.next(self.link.latency()), halted).await?;
         }
         Ok(self.held.len())
     }

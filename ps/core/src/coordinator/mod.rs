@@ -598,9 +598,13 @@ impl Coordinator {
         self.phase = phase;
         self.send_status(out);
         let sessions = self.workers.values().filter_map(|w| w.session).chain(self.observers.sessions());
-        for session in sessions.chain(self.servers.values().map(|s| s.session)) {
-            out.push(Effect::Send { session, body: Body::Stop(stop.clone()) });
-        }
+        out.extend(sessions.map(|session| Effect::Send { session, body: Body::Stop(stop.clone()) }));
+        // Without a strategy, a run that has reached its target is interrupted, and its checkpoint is the result.
+        let has_result = self.stages.is_stopping() && self.plan.training.share.is_none();
+        let body = || Body::Stop(if has_result { Stop::Completed } else { stop.clone() });
+        out.extend(
+            self.servers.values().map(|server| Effect::Send { session: server.session, body: body() }),
+        );
         out.push(Effect::End(stop));
     }
 

@@ -33,6 +33,11 @@ impl Stages {
         Self { stage, world: plan.cluster.worker_ids().collect(), entered: 0, is_stopping: false }
     }
 
+    /// Whether an observer has asked for training to end early.
+    pub(super) fn is_stopping(&self) -> bool {
+        self.is_stopping
+    }
+
     /// Whether the run is between two trainings, or after the last.
     pub(super) fn is_idle(&self) -> bool {
         self.stage.is_idle()

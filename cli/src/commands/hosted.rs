@@ -1,0 +1,53 @@
+//! Decides where `train` and `compare` run: on this machine, or on the first host of `--hosts`.
+
+use std::ffi::OsString;
+use std::sync::Arc;
+
+use crate::args::{Given, HostFlags, Vary};
+use crate::error::{Failure, Outcome};
+use crate::hosts::Cluster;
+use crate::hosts::controller::{self, Job};
+use crate::ui::shell;
+
+/// Runs `command` in this process, unless that has to have the first host run it.
+pub(super) async fn run(
+    flags: &HostFlags,
+    given: &Given,
+    (vary, script): (Option<&Vary>, &[OsString]),
+    command: impl AsyncFnOnce(Option<Arc<Cluster>>) -> Outcome<()>,
+) -> Outcome<()> {
+    if !flags.are_given() {
+        return command(None).await;
+    }
+    if Cluster::is_leader() {
+        return command(Some(Cluster::connect(arguments(given)).await?)).await;
+    }
+    if given.has("dashboard") {
+        return Err(Failure::usage("`--dashboard` cannot be used with `--hosts`")
+            .with_hint("run `windlass dashboard` on the first host, and forward its port with `ssh -L`"));
+    }
+    match controller::run(&Job::new(flags, given, vary, script)?).await? {
+        0 => Ok(()),
+        // The leader has printed its error.
+        code => std::process::exit(code.into()),
+    }
+}
+
+/// Rejects the flags for a command that has them only because it shares those of `train`.
+pub(super) fn reject(flags: &HostFlags, command: &str) -> Outcome<()> {
+    match flags.are_given() {
+        true => Err(Failure::usage(format!("`{command}` does not take `--hosts` or `--hostfile`"))
+            .with_hint("they apply to `train` and `compare`")),
+        false => Ok(()),
+    }
+}
+
+/// The flags that name the hosts, each with a leading space.
+fn arguments(given: &Given) -> String {
+    let words = HostFlags::NAMES.into_iter().filter(|flag| given.has(flag)).flat_map(|flag| {
+        let values =
+            if flag == "hosts" { vec![given.values(flag).join(",")] } else { given.values(flag).to_vec() };
+        values.into_iter().map(move |value| format!(" --{flag} {}", shell::word(&value)))
+    });
+    words.collect()
+}

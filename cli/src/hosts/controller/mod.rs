@@ -1,0 +1,175 @@
+//! Prepares the hosts from the user's machine, and has the first one run the command.
+
+mod download;
+mod job;
+mod login;
+mod relay;
+
+use futures_util::future::{join_all, try_join_all};
+use windlass_common::exit::Exit;
+use windlass_common::ids::ServerId;
+use windlass_process::EndRequests;
+use windlass_transport::{Role, RunAuthority};
+
+use super::files;
+use super::hardware::host_and_port;
+use super::message::{Host, HostInfo, Message};
+use crate::args::HostSpec;
+use crate::error::{OrExit, Outcome, interrupted};
+use crate::ui::format::counted;
+use crate::ui::remark;
+use download::Downloads;
+pub(crate) use job::Job;
+use login::Login;
+
+/// Runs a job, and returns the exit code of its leader.
+///
+/// # Errors
+/// If a host cannot be prepared or is lost, or the results cannot be saved.
+pub(crate) async fn run(job: &Job) -> Outcome<u8> {
+    let mut signals = EndRequests::listen().or_exit(Exit::System)?;
+    let mut logins = tokio::select! {
+        logins = try_join_all(job.hosts.iter().map(|host| Login::open(host, job.setup.as_deref()))) => logins?,
+        () = signals.next() => return Err(interrupted()),
+    };
+    let result = async {
+        let hosts = tokio::select! {
+            hosts = prepare(job, &mut logins) => hosts?,
+            () = signals.next() => return Err(interrupted()),
+        };
+        let first = &logins[0].sender;
+        first.send(Message::Lead { arguments: job.arguments.clone(), taken: job::existing_runs() });
+        first.send(Message::ToLeader(Box::new(Message::Hosts {
+            hosts,
+            environment: job.environment_digest(),
+        })));
+        relay::run(&mut logins, Downloads::new(job), &mut signals).await
+    };
+    let result = result.await;
+    tokio::select! {
+        _ = join_all(logins.into_iter().map(Login::close)) => {}
+        () = signals.next() => {}
+    }
+    result
+}
+
+/// A host that has the code, and answers probes.
+struct Listening {
+    info: HostInfo,
+    port: u16,
+    /// The addresses at which the others may reach it, in order of preference.
+    candidates: Vec<String>,
+    copied: usize,
+}
+
+async fn prepare(job: &Job, logins: &mut [Login]) -> Outcome<Vec<Host>> {
+    let authority = RunAuthority::new("probe").or_exit(Exit::System)?;
+    let setups = (0..).zip(&job.hosts).zip(logins.iter_mut()).map(async |((index, host), login)| {
+        let identity = authority.issue(Role::Server(ServerId(index))).or_exit(Exit::System)?;
+        set_up(job, host, login, identity.to_pem()).await
+    });
+    let listening = try_join_all(setups).await?;
+    let probes = logins.iter_mut().enumerate().map(|(index, login)| probe(login, index, &listening));
+    let reached = try_join_all(probes).await?;
+    try_join_all(logins.iter_mut().map(|login| login.ask(Message::Prepare { program: job.program.clone() })))
+        .await?;
+    let describe = |(index, listening): (usize, Listening)| {
+        let (HostSpec { name, slots, .. }, address) =
+            (job.hosts[index].clone(), choose_address(job, index, &listening, &reached));
+        if !job.is_quiet {
+            remark(&format!(
+                "{name} ({}): {}, {} copied to {}",
+                address.as_deref().unwrap_or("not reachable over UDP"),
+                counted(slots, "slot"),
+                counted(listening.copied as u64, "file"),
+                listening.info.directory.display()
+            ));
+        }
+        Host { name, slots, address, info: listening.info }
+    };
+    Ok(listening.into_iter().enumerate().map(describe).collect())
+}
+
+async fn set_up(job: &Job, host: &HostSpec, login: &mut Login, identity: &str) -> Outcome<Listening> {
+    let (directory, is_copy) = job.directory_on(host);
+    let Message::Entered(info) =
+        login.ask(Message::Enter { directory, is_copy, environment: job.environment.clone() }).await?
+    else {
+        return Err(login.unexpected());
+    };
+    let copied = if is_copy { upload(job, login).await? } else { 0 };
+    let Message::Listening { port } = login.ask(Message::Listen { identity: identity.to_owned() }).await?
+    else {
+        return Err(login.unexpected());
+    };
+    let candidates = match &host.address {
+        Some(address) => vec![address.clone()],
+        None if job.hosts.len() == 1 => vec!["127.0.0.1".to_owned()],
+        // A floating IP address is on none of the host's interfaces.
+        None => {
+            let configured =
+                login::configured_hostname(host).await.filter(|name| !info.addresses.contains(name));
+            info.addresses.iter().cloned().chain(configured).collect()
+        }
+    };
+    Ok(Listening { info: *info, port, candidates, copied })
+}
+
+/// Copies the files that differ, and returns their number.
+async fn upload(job: &Job, login: &mut Login) -> Outcome<usize> {
+    let Message::Wanted { paths, mut others } =
+        login.ask(Message::Offer(job.files.values().cloned().collect())).await?
+    else {
+        return Err(login.unexpected());
+    };
+    if !paths.iter().all(|path| job.files.contains_key(path)) {
+        return Err(login.unexpected());
+    }
+    others.retain(|path| !path.is_file());
+    login.sender.send(Message::Remove(others));
+    files::send(&paths, &login.sender).await?;
+    Ok(paths.len())
+}
+
+/// The addresses of each other host that this one reaches.
+async fn probe(login: &mut Login, own: usize, hosts: &[Listening]) -> Outcome<Vec<Vec<String>>> {
+    let with_ports =
+        |host: &Listening| Vec::from_iter(host.candidates.iter().map(|name| host_and_port(name, host.port)));
+    let mut candidates = Vec::from_iter(hosts.iter().map(with_ports));
+    candidates[own].clear();
+    match login.ask(Message::Probe(candidates)).await? {
+        Message::Reached(reached) if reached.len() == hosts.len() => Ok(reached),
+        _ => Err(login.unexpected()),
+    }
+}
+
+/// The first candidate that all other hosts have reached.
+fn choose_address(
+    job: &Job,
+    index: usize,
+    host: &Listening,
+    reached: &[Vec<Vec<String>>],
+) -> Result<String, String> {
+    let failing = |candidate: &String| {
+        let address = host_and_port(candidate, host.port);
+        let others =
+            (0..reached.len()).filter(|&from| from != index && !reached[from][index].contains(&address));
+        Vec::from_iter(others.map(|from| job.hosts[from].name.as_str()))
+    };
+    let name = &job.hosts[index].name;
+    match host
+        .candidates
+        .iter()
+        .map(|candidate| (candidate, failing(candidate)))
+        .min_by_key(|(_, from)| from.len())
+    {
+        Some((address, from)) if from.is_empty() => Ok(address.clone()),
+        Some((_, from)) => Err(format!(
+            "{} cannot reach {name} on UDP port {} (tried {})",
+            from.join(" and "),
+            host.port,
+            host.candidates.join(", ")
+        )),
+        None => Err(format!("{name} has no network address")),
+    }
+}

@@ -1,0 +1,116 @@
+//! Copies files over a channel, with their modification times.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Component, Path, PathBuf};
+
+use tempfile::NamedTempFile;
+use windlass_common::exit::Exit;
+
+use super::channel::{CHUNK_BYTES, Sender};
+use super::message::{FileEntry, Message};
+use crate::error::{OrExit, Outcome};
+
+impl FileEntry {
+    /// The regular file at this path, if there is one.
+    pub(super) fn at(path: &Path) -> Option<Self> {
+        let metadata = fs::metadata(path).ok().filter(fs::Metadata::is_file)?;
+        let is_executable = metadata.permissions().mode() & 0o100 != 0;
+        Some(Self {
+            path: path.to_owned(),
+            bytes: metadata.len(),
+            modified: metadata.modified().ok()?,
+            is_executable,
+        })
+    }
+
+    /// Whether this machine has the same file.
+    pub(super) fn is_here(&self) -> bool {
+        Self::at(&self.path).as_ref() == Some(self)
+    }
+}
+
+/// Sends those of the files that still exist.
+pub(super) async fn send(paths: &[PathBuf], sender: &Sender) -> Outcome<()> {
+    for entry in paths.iter().filter_map(|path| FileEntry::at(path)) {
+        let unreadable = format!("could not read {}", entry.path.display());
+        let mut file = File::open(&entry.path).or_fail(Exit::Input, &unreadable)?;
+        sender.send(Message::File(entry));
+        loop {
+            let mut chunk = vec![0; CHUNK_BYTES];
+            let count = file.read(&mut chunk).or_fail(Exit::Input, &unreadable)?;
+            chunk.truncate(count);
+            sender.send_with(Message::Chunk, chunk);
+            if count == 0 || !sender.flush().await {
+                break;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// A file that is arriving. It gets its name only once it is complete.
+#[derive(Debug)]
+pub(super) struct Arriving {
+    pub(super) entry: FileEntry,
+    file: NamedTempFile,
+}
+
+impl Arriving {
+    pub(super) fn begin(entry: FileEntry) -> Outcome<Self> {
+        let directory = Path::new(".").join(entry.path.parent().unwrap_or(Path::new("")));
+        let permissions = Permissions::from_mode(if entry.is_executable { 0o777 } else { 0o666 });
+        let file = fs::create_dir_all(&directory)
+            .and_then(|()| tempfile::Builder::new().permissions(permissions).tempfile_in(directory));
+        Ok(Self { file: written(file, &entry.path)?, entry })
+    }
+
+    /// Adds a chunk to the file in `slot`, and returns that file once it is complete.
+    pub(super) fn add(slot: &mut Option<Self>, chunk: &[u8]) -> Outcome<Option<Self>> {
+        slot.iter_mut().try_for_each(|Self { entry, file }| written(file.write_all(chunk), &entry.path))?;
+        Ok(slot.take_if(|_| chunk.is_empty()))
+    }
+
+    pub(super) fn save_as(self, path: &Path) -> Outcome<()> {
+        written(self.file.as_file().set_modified(self.entry.modified), path)?;
+        written(self.file.persist(path).map(drop).map_err(io::Error::from), path)
+    }
+}
+
+fn written<T>(result: io::Result<T>, path: &Path) -> Outcome<T> {
+    result.or_fail(Exit::System, format!("could not write {}", path.display()))
+}
+
+/// The shortest path from the absolute directory `base` to `path`, without looking at the file system.
+pub(super) fn relative(base: &Path, path: &Path) -> PathBuf {
+    let mut absolute = PathBuf::new();
+    for component in base.join(path).components() {
+        match component {
+            Component::ParentDir => _ = absolute.pop(),
+            other => absolute.push(other),
+        }
+    }
+    let common = base.components().zip(absolute.components()).take_while(|(a, b)| a == b).count();
+    let up = base.components().skip(common).map(|_| Component::ParentDir);
+    let path = PathBuf::from_iter(up.chain(absolute.components().skip(common)));
+    if path.as_os_str().is_empty() { ".".into() } else { path }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_become_relative_to_the_working_directory() {
+        for (path, expected) in [
+            ("./a/../b", "b"),
+            ("/home/me/x", "x"),
+            ("/data/y", "../../data/y"),
+            ("../../../z", "../../z"),
+            ("/home/me", "."),
+        ] {
+            assert_eq!(relative(Path::new("/home/me"), Path::new(path)), Path::new(expected));
+        }
+    }
+}

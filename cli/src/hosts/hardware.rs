@@ -1,0 +1,99 @@
+//! Describes the machine that this process runs on.
+
+use std::ffi::OsString;
+use std::fs;
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+use windlass_common::plan::Plan;
+use windlass_common::records::Machine;
+use windlass_transport::Limits;
+
+use crate::evaluation::scorer::all_cores;
+use crate::ui::remark_once;
+
+/// What a machine offers to the processes of a run.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Hardware {
+    pub(crate) machine: Machine,
+    pub(crate) gpus: Vec<String>,
+    /// Whether the user has set the number of threads.
+    pub(crate) has_thread_count: bool,
+    /// The largest receive buffer that a socket can have, if the system reports it.
+    socket_buffer_max: Option<u64>,
+}
+
+impl Hardware {
+    /// The GPUs that a process may use, as a comma-separated list.
+    pub(crate) const GPUS_VARIABLE: &str = "CUDA_VISIBLE_DEVICES";
+    /// The number of threads that numerical libraries use.
+    pub(crate) const THREADS_VARIABLE: &str = "OMP_NUM_THREADS";
+
+    pub(crate) fn here() -> Self {
+        Self::with_environment(|name| std::env::var_os(name))
+    }
+
+    /// The files that this reads exist only on Linux.
+    pub(super) fn with_environment(variable: impl Fn(&str) -> Option<OsString>) -> Self {
+        let read = |file| fs::read_to_string(file).unwrap_or_default();
+        let info = read("/proc/cpuinfo");
+        let model = info.lines().find_map(|line| line.strip_prefix("model name")?.split_once(':'));
+        let cpu = model.map_or(std::env::consts::ARCH, |(_, name)| name.trim()).to_owned();
+        let installed = || fs::read_dir("/proc/driver/nvidia/gpus").map_or(0, Iterator::count);
+        Self {
+            machine: Machine { cpu, cores: all_cores() as u32 },
+            gpus: match variable(Self::GPUS_VARIABLE) {
+                Some(list) => list.to_string_lossy().split(',').map(str::to_owned).collect(),
+                None => (0..installed()).map(|gpu| gpu.to_string()).collect(),
+            },
+            has_thread_count: variable(Self::THREADS_VARIABLE).is_some(),
+            socket_buffer_max: read("/proc/sys/net/core/rmem_max").trim().parse().ok(),
+        }
+    }
+
+    /// Whether one copy of a model can overflow a socket, although a larger buffer would hold more of it.
+    fn has_small_buffers(&self, model_bytes: u64) -> bool {
+        self.socket_buffer_max
+            .is_some_and(|max| max < model_bytes.min(Limits::default().socket_buffer as u64))
+    }
+}
+
+/// Names the hosts whose socket buffers are too small for this plan's model.
+pub(crate) fn note_small_buffers<'a>(plan: &Plan, hosts: impl IntoIterator<Item = (&'a str, &'a Hardware)>) {
+    let model_bytes = 4 * plan.layout().map_or(0, |layout| layout.total());
+    let small = hosts.into_iter().filter(|(_, hardware)| hardware.has_small_buffers(model_bytes));
+    let (names, wanted) = (Vec::from_iter(small.map(|(name, _)| name)), Limits::default().socket_buffer);
+    if !names.is_empty() {
+        remark_once(&format!(
+            "note: the socket buffers of {} are smaller than the model, which limits the throughput on a fast network\n\
+             hint: run `sudo sysctl -w net.core.rmem_max={wanted} net.core.wmem_max={wanted}` there",
+            names.join(", ")
+        ));
+    }
+}
+
+/// The name of this machine.
+pub(crate) fn hostname() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
+/// Formats `host:port`, with brackets around an IPv6 address.
+pub(crate) fn host_and_port(host: &str, port: u16) -> String {
+    host.parse().map_or_else(|_| format!("{host}:{port}"), |ip| SocketAddr::new(ip, port).to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_buffers_of_linux_are_small_only_for_a_larger_model() {
+        let is_small = |(max, model)| {
+            Hardware { socket_buffer_max: Some(max), ..Hardware::here() }.has_small_buffers(model)
+        };
+        assert_eq!(
+            [(212_992, 800_000), (212_992, 30_000), (4 << 20, 1 << 30)].map(is_small),
+            [true, false, false]
+        );
+    }
+}

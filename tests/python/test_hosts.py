@@ -1,0 +1,264 @@
+"""Runs on several machines without shared storage: through `--hosts`, and with `join --coordinator`."""
+
+import json
+import os
+import re
+import shlex
+import shutil
+import signal
+
+import numpy as np
+import pytest
+from machines import SETUP, VMS, Network
+from safetensors.numpy import load_file
+from workspace import can_create_namespaces
+
+HAS_TOOLS = can_create_namespaces() and all(map(shutil.which, ["sshd", "nft", "setpriv"]))
+pytestmark = [pytest.mark.ci, pytest.mark.skipif(not HAS_TOOLS, reason="needs root, sshd and nftables")]
+
+MODEL = "--model softmax --epochs 0.2"
+# Each step adds the mean of the ranks. The script takes its time while its host has a file named "slow".
+SCRIPT = """
+import json, os, socket, sys, time, numpy as np, windlass
+run = windlass.join({"w": np.full(30_000, 7, np.float32)}, evaluate=lambda _: 0.5)
+for step in windlass.steps(200):
+    run.share([run.arrays()[0] + windlass.rank()], examples=1)
+    if step == 5:
+        print("training")
+    time.sleep(0.5 * (step > 5 and os.path.exists("/run/home/slow")))
+run.finish()
+facts = [socket.gethostname(), sys.argv[1:], os.environ.get("TOKEN"), os.environ.get("CUDA_VISIBLE_DEVICES")]
+print(json.dumps(facts))
+open("result.txt", "w").write(f"rank {windlass.rank()}")
+"""
+PYTHON = "-- python train.py"
+
+
+@pytest.fixture
+def network(workspace):
+    network = Network(workspace)
+    network.laptop.write({"train.py": SCRIPT})
+    return network
+
+
+def model(run):
+    return (run / "model.safetensors").read_bytes()
+
+
+def start_slowly(network, command):
+    network.vms[0].write({"slow": ""})
+    process = network.start(command)
+    process.until(lambda: "training\n" in process.output)
+    return process
+
+
+def test_sync_gives_the_model_of_a_local_run_despite_a_banner_and_a_useless_interface(network):
+    for vm in network.vms:
+        vm.write({".bashrc": "printf 'Welcome\\n\\377 no newline'"})
+        vm.administer("ip address add 172.17.0.1/16 dev lo")
+    network.laptop.start("windlass", "train", "--workers", 3, *MODEL.split()).finish()
+    done = network.start(f"train {MODEL} --servers 4").finish()
+    local, remote = (network.home / f"runs/softmax-sync-{number}" for number in (1, 2))
+    assert model(local) == model(remote) and "vm2 (10.79.0.12)" in done.stderr
+    assert len(list(remote.glob("logs/*"))) == 7
+    assert [name for name, _ in json.loads((remote / "summary.json").read_text())["hosts"]] == VMS
+    network.assert_nothing_is_left()
+
+
+def test_a_script_gets_its_slot_its_arguments_and_its_variables(network):
+    arguments = ["two words", "", '{"a": "$HOME; `x`"}', "it's\n*", "--hosts"]
+    command = f"train --run-dir /run/tmp/out --env TOKEN --env CUDA_VISIBLE_DEVICES=4,5 {PYTHON}"
+    done = network.start(
+        command, *arguments, hosts="--hosts vm0,student@vm1:2", env={"TOKEN": "a b"}
+    ).finish()
+    out = network.laptop.path / "tmp/out"
+    for rank, (host, gpus) in enumerate([("vm0", "4,5"), ("vm1", "4"), ("vm1", "5")]):
+        assert json.dumps([host, arguments, "a b", gpus]) in (out / f"logs/worker-{rank}.log").read_text()
+    np.testing.assert_array_equal(load_file(out / "model.safetensors")["w"], 207)
+    assert (network.home / "result.txt").read_text() == "rank 0" and "warning" not in done.stderr
+
+
+def test_only_changed_code_is_copied_and_local_edits_survive(network):
+    skipped = ["big.bin", ".env", "venv/pyvenv.cfg", "runs/old/x", "lib/__pycache__/x"]
+    ignore = {".gitignore": "*.bin\n", ".windlassignore": "!wanted.bin\n"}
+    network.laptop.write(dict.fromkeys([*skipped, "lib/old.py", "wanted.bin"], "") | ignore)
+    assert "3 files copied" in network.start(f"train {PYTHON}", hosts="--hosts vm0").finish().stderr
+    assert (network.copy_on(0) / "lib/old.py").exists()
+    assert not any((network.copy_on(0) / name).exists() for name in [*skipped, ".ssh"])
+
+    (network.home / "lib/old.py").unlink()
+    process = start_slowly(network, f"train {PYTHON}")
+    network.laptop.write({"result.txt": "edited"})
+    (network.vms[0].home / "slow").unlink()
+    assert re.search("vm0 .* 0 files copied", process.finish().stderr)
+    assert not (network.copy_on(0) / "lib").exists()
+    assert [(network.home / f"result.txt{end}").read_text() for end in ("", ".from-vm0")] == [
+        "edited",
+        "rank 0",
+    ]
+
+
+def test_mistakes_are_named_before_anything_trains(network):
+    def error(code, command=f"train {MODEL}", **options):
+        return network.start(command, **options).finish(code).stderr
+
+    assert "could not find windlass with the PATH /nowhere" in error(6, setup="PATH=/nowhere")
+    assert re.search(r"vm\d: could not find python9 with the PATH /", error(6, "train -- python9 train.py"))
+    assert "is not a host" in error(2, hosts="--hosts=-oProxyCommand=true")
+    assert "4 workers, but the hosts have 3 slots" in error(
+        2, f"compare {MODEL} --modes sync --vary workers=1,4"
+    )
+    assert "could not enter /run/home/missing" in error(6, f"train {MODEL} --remote-dir missing")
+    network.vms[1].write({"old/windlass": "#!/bin/sh\necho 'windlass agent 0.0.9'"})
+    (network.vms[1].home / "old/windlass").chmod(0o755)
+    assert "vm1 has windlass 0.0.9" in error(3, setup=f"{SETUP}; PATH=~/old:$PATH")
+    (network.vms[2].home / ".ssh/authorized_keys").unlink()
+    assert re.search("(?s)could not log in to vm2.*Permission denied", error(4))
+    (network.home / ".ssh/known_hosts").unlink()
+    assert "Host key verification failed" in error(4)
+    network.assert_nothing_is_left()
+    os.truncate(network.home / "train.py", 200_000_000)
+    assert "train.py: 200" in error(2) and not (network.home / "runs").exists()
+
+
+def test_blocked_udp_is_named_with_the_ports_to_open(network):
+    network.vms[1].drop_udp("7000-8000")
+    errors = network.start(f"train {PYTHON}").finish(4).stderr
+    assert "vm0 and vm2 cannot reach vm1 on UDP port 7171" in errors and "7171 to 7190" in errors
+    network.assert_nothing_is_left()
+
+
+def test_hosts_with_floating_addresses_and_ssh_aliases(network):
+    network.use_floating_addresses()
+    aliases = "".join(f"Host {alias}\nHostName 10.80.0.1{n}\n" for n, alias in enumerate("abc"))
+    network.laptop.write(
+        {".ssh/config": aliases, "hostfile": "a slots=2\r\n# comment\nb\nc address=10.80.0.12"}
+    )
+    done = network.start(f"train {MODEL} --servers 4", hosts="--hostfile hostfile").finish()
+    assert "b (10.80.0.11)" in done.stderr and "4 workers" in done.stdout
+
+
+def test_localhost_and_a_directory_that_is_already_there(network):
+    network.vms[1].write({"project/train.py": SCRIPT + "# old"})
+    done = network.start(f"train --remote-dir project {PYTHON}", hosts="--hosts localhost,vm1").finish()
+    assert "the copy of train.py on worker 1 differs" in done.stderr and not network.copy_on(1).exists()
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+def test_a_stopped_command_leaves_only_a_checkpoint_and_spares_another_launch(network, number):
+    process, other = (start_slowly(network, f"train --name {name} --servers 3 {PYTHON}") for name in "ab")
+    os.killpg(process.pid, number)
+    process.finish(130 if number == signal.SIGINT else -number)
+    other.until(lambda: not (network.copy_on(0) / "runs/a/coordinator").exists())
+    (network.vms[0].home / "slow").unlink()
+    other.finish()
+    network.assert_nothing_is_left()
+    if number == signal.SIGINT:
+        resumed = network.laptop.start(*shlex.split(process.output.partition("resume with: ")[2]))
+    else:
+        resumed = network.start(f"train --resume runs/a {PYTHON}")
+    assert re.search(r"resuming from checkpoint \d+, after", resumed.finish().stderr)
+    assert model(network.home / "runs/a") == model(network.home / "runs/b")
+
+
+def test_processes_on_other_hosts_are_restarted(network):
+    process = start_slowly(network, f"train --name a {PYTHON}")
+    network.vms[2].crash("train.py")
+    process.until(lambda: "worker 2 on vm2 was killed" in process.output)
+    (network.vms[0].home / "slow").unlink()
+    process.finish()
+    np.testing.assert_array_equal(load_file(network.home / "runs/a/model.safetensors")["w"], 207)
+
+
+@pytest.mark.parametrize("fault", ["Ctrl-C", "kill -9", "vm0", "vm2"])
+def test_a_comparison_continues_without_repeating_a_finished_run(network, fault):
+    network.laptop.write(
+        {"train.py": SCRIPT.replace("step > 5 and", "windlass.world_size() == 3 and step > 5 and")}
+    )
+    command = f"compare --modes sync --vary workers=2,3 --out out {PYTHON}"
+    process = start_slowly(network, command)
+    process.until(lambda: process.output.count("training\n") == 2)
+    if fault in VMS:
+        network.vms[VMS.index(fault)].crash()
+        assert f"lost the connection to {fault}" in process.finish(4).stderr
+    else:
+        os.killpg(process.pid, signal.SIGINT if fault == "Ctrl-C" else signal.SIGKILL)
+    network.assert_nothing_is_left()
+    (network.vms[0].home / "slow").unlink()
+    done = network.start(command).finish()
+    assert [line.endswith("(cached)") for line in re.findall(r"run \d of 2.*", done.stderr)] == [True, False]
+    assert len(list(network.home.glob("out/runs/*/model.safetensors"))) == 2
+    assert re.search("vm0: .* cores?; vm1: .*; vm2: ", (network.home / "out/report.html").read_text())
+
+
+def join(network, flags, on=(0, 1, 2), coordinator="vm0"):
+    """Starts one rank on each of these VMs."""
+    if not (network.home / "ids").exists():
+        network.laptop.start(*"windlass identities --out ids --servers 3 --workers 3".split()).finish()
+        for vm in network.vms:
+            shutil.copytree(network.home / "ids", vm.home / "ids")
+            vm.write({"train.py": SCRIPT})
+    command = f"windlass join run --coordinator {coordinator}:7171 --identity ids {flags}".split()
+    variables = ({"WINDLASS_RANK": str(rank), "WINDLASS_SIZE": "3"} for rank in range(3))
+    return [network.vms[vm].start(*command, env=env) for vm, env in zip(on, variables, strict=True)]
+
+
+def finish(ranks):
+    return [rank.finish() for rank in ranks]
+
+
+def test_three_servers_start_save_and_resume_without_shared_storage(network):
+    network.vms[0].write({"slow": ""})
+    ranks = join(network, f"--servers 3 {PYTHON}")
+    ranks[0].until(lambda: "training\n" in ranks[0].output)
+    ranks[0].terminate()
+    assert "saved in checkpoint" in [rank.finish(None) for rank in ranks][0].stderr
+    network.vms[0].start("windlass", "checkpoint", "verify", "run").finish()
+    assert not [file for vm in network.vms[1:] for file in vm.home.rglob("shard-*")]
+    (network.vms[0].home / "slow").unlink()
+    assert ", after" in finish(join(network, f"--servers 2 {PYTHON}"))[0].stderr
+    np.testing.assert_array_equal(load_file(network.vms[0].home / "run/model.safetensors")["w"], 207)
+
+
+def test_embedding_tables_resume_without_shared_storage(network):
+    rows = np.random.default_rng(0).integers([0, 0, 1], [200, 100, 6], (3000, 3))
+    network.laptop.write(
+        {"../tmp/r.csv": "user,item,rating\n" + "".join(f"{u},{i},{r}\n" for u, i, r in rows)}
+    )
+    flags = "--model mf:8 --data /run/tmp/r.csv --epochs 1 --workers 3 --servers 3"
+    for command in f"{flags} --run-dir", "--epochs 2 --resume":
+        network.laptop.start("windlass", "train", *command.split(), "local").finish()
+        network.start(f"train {command} remote").finish()
+    local, remote = (load_file(next(network.home.glob(f"{run}/model.t*"))) for run in ("local", "remote"))
+    np.testing.assert_equal(remote, local)
+
+
+@pytest.mark.parametrize("servers", ["--servers 3", "--server-nodes 1"])
+def test_every_rank_succeeds_when_the_target_is_reached(network, servers):
+    finish(join(network, f"--model softmax --mode async --epochs 1000 --target 0.8 {servers}"))
+    assert json.loads((network.vms[0].home / "run/summary.json").read_text())["test_accuracy"] > 0.75
+
+
+def test_two_ranks_on_a_host_whose_name_is_a_loopback_address(network):
+    finish(join(network, f"{MODEL} --servers 3", on=(0, 0, 1)))
+
+
+def test_ranks_with_floating_addresses(network):
+    network.use_floating_addresses()
+    finish(join(network, f"{MODEL} --servers 3", on=(0, 1, 1), coordinator="10.80.0.10"))
+
+
+@pytest.mark.parametrize(("blocked", "workload"), [(0, PYTHON), (1, f"{MODEL} --advertise vm1")])
+def test_a_rank_names_blocked_udp_and_keeps_waiting(network, blocked, workload):
+    # A stateful firewall lets in the answers to what a server has sent.
+    network.vms[blocked].drop_udp("7171 udp sport != 7171")
+    ranks = join(network, workload)
+    ranks[2].until(lambda: f"10.79.0.1{blocked}:7171 has not answered" in ranks[2].output)
+    assert "open UDP port 7171" in ranks[2].output
+    network.vms[blocked].administer("nft flush ruleset")
+    finish(ranks)
+
+
+@pytest.mark.parametrize(("flag", "code"), [("", 5), ("--no-retry-on-divergence", 7)])
+def test_a_scheduler_can_be_told_not_to_retry_after_divergence(network, flag, code):
+    join(network, f"--mode async --lr 1e6 {flag}")[0].finish(code)
