@@ -17,5 +17,8 @@ RUN python3 -m pip wheel --no-cache-dir --no-deps --wheel-dir /wheels .
 FROM python:3.12-slim-bookworm
 RUN --mount=type=bind,from=build,source=/wheels,target=/wheels \
     pip install --no-cache-dir /wheels/*.whl
+RUN useradd --uid 1000 --create-home windlass && install --directory --owner windlass /app
+# Kubernetes can verify runAsNonRoot only for a numeric user.
+USER 1000
 WORKDIR /app
 CMD ["windlass", "--help"]

@@ -24,7 +24,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        os: [ubuntu-24.04, macos-15]
+        os: [ubuntu-24.04, ubuntu-24.04-arm, macos-15]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 60
     steps:
@@ -48,6 +48,23 @@ jobs:
           name: dist-${{ matrix.os }}
           path: dist/
           if-no-files-found: error
+
+  release:
+    if: github.ref_type == 'tag'
+    needs: [test, wheel]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v5
+        with:
+          pattern: dist-*
+      - name: Attach the wheels to a draft release
+        env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
+        run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --generate-notes dist-*/*.whl dist-ubuntu-24.04/*.tar.gz
 
   docker:
     runs-on: ubuntu-24.04

@@ -1,5 +1,6 @@
 # Trains on three pods that share a volume. Each pod runs a worker, and the first two also run a server.
-#   kubectl apply -f job.yaml && kubectl logs -f job/digits
+#   kubectl apply -f job.yaml
+#   kubectl logs -f --tail=-1 -l job-name=digits,batch.kubernetes.io/job-completion-index=0
 # README.md explains how to build the image and which volume claims to create.
 apiVersion: batch/v1
 kind: Job
@@ -20,14 +21,21 @@ spec:
     spec:
       restartPolicy: Never
       terminationGracePeriodSeconds: 60
+      securityContext: {runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: windlass
           image: windlass
-          command: [windlass, join, /mnt/runs/digits, --workers=3, --host=$(POD_IP)]
+          command: [windlass, join, /mnt/runs/digits, --workers=3, --host=$(POD_IP), --no-retry-on-divergence]
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           env:
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+            # Without a CPU limit, PyTorch would start a thread for every core of the node.
+            - {name: OMP_NUM_THREADS, valueFrom: {resourceFieldRef: {resource: requests.cpu}}}
           resources: {requests: {cpu: "2", memory: 1Gi}, limits: {memory: 1Gi}}
           volumeMounts:
             - {name: runs, mountPath: /mnt/runs}
+            - {name: shm, mountPath: /dev/shm}
       volumes:
         - {name: runs, persistentVolumeClaim: {claimName: runs}}
+        # The workers of a DataLoader pass their batches through /dev/shm, which has only 64 MiB by default.
+        - {name: shm, emptyDir: {medium: Memory}}

@@ -4,6 +4,7 @@
 #   kubectl create secret generic digits-identities --from-file identities
 #   kubectl create configmap digits-plan --from-file plan.toml
 #   kubectl apply -f jobset.yaml
+#   kubectl logs -f job/digits-server-0
 # README.md explains how to build the image and which volume claims to create.
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
@@ -29,13 +30,16 @@ spec:
               - action: Ignore      # a preempted or drained pod is replaced, and the run resumes
                 onPodConditions: [{type: DisruptionTarget, status: "True"}]
               - action: FailJob     # these errors would recur on a retry
-                onExitCodes: {operator: In, values: [2, 3, 101]}
+                onExitCodes: {operator: In, values: [2, 3, 7, 101]}
           template:
             spec:
               restartPolicy: Never
               terminationGracePeriodSeconds: 60   # time to save a final checkpoint
+              securityContext: &pod-security
+                {runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000, seccompProfile: {type: RuntimeDefault}}
               containers:
                 - name: server
+                  securityContext: &container-security {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
                   image: windlass
                   command:
                     - windlass-ps
@@ -43,6 +47,7 @@ spec:
                     - --plan=/mnt/plan/plan.toml
                     - --run-dir=/mnt/runs/digits
                     - --resume=auto
+                    - --no-retry-on-divergence
                     - --advertise=digits-server-0-0.digits:7171
                   ports: [{containerPort: 7171, protocol: UDP}]
                   resources: {requests: {cpu: "1", memory: 1Gi}, limits: {memory: 1Gi}}
@@ -65,8 +70,10 @@ spec:
           template:
             spec:
               restartPolicy: Never
+              securityContext: *pod-security
               containers:
                 - name: worker
+                  securityContext: *container-security
                   image: windlass
                   command:
                     - windlass-worker

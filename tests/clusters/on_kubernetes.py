@@ -43,12 +43,11 @@ class Pod:
 
     def start(self, volumes: dict[str, Path]) -> None:
         (container,) = self.job["template"]["spec"]["containers"]
-        fields = {"status.podIP": self.address}
+        fields = {"status.podIP": self.address, "requests.cpu": container["resources"]["requests"]["cpu"]}
         variables = {"JOB_COMPLETION_INDEX": str(self.index)}
         for entry in container.get("env", []):
-            variables[entry["name"]] = (
-                entry.get("value") or fields[entry["valueFrom"]["fieldRef"]["fieldPath"]]
-            )
+            (reference,) = entry["valueFrom"].values()
+            variables[entry["name"]] = fields[reference.get("fieldPath") or reference["resource"]]
 
         def expanded(text: str) -> str:
             return re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], text)
@@ -148,9 +147,9 @@ def main() -> None:
         print(f"== {name}", flush=True)
         manifest = yaml.safe_load((REPOSITORY / "examples/kubernetes" / name).read_text())
         directory = Path(name).with_suffix("").absolute()
-        volumes = {volume: directory / volume for volume in ("identities", "plan", "runs")}
+        volumes = {volume: directory / volume for volume in ("identities", "plan", "runs", "shm")}
         volumes["mnist"] = REPOSITORY / "data/mnist"
-        for volume in "plan", "runs":
+        for volume in "plan", "runs", "shm":
             volumes[volume].mkdir(parents=True)
         if name == "job.yaml":
             manifest["spec"]["template"]["spec"]["containers"][0]["args"] = TRAINING
