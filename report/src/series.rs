@@ -83,8 +83,9 @@ pub(crate) fn series(comparison: &Comparison) -> Vec<Series<'_>> {
 fn distinction(mode: &ModeResult, twins: &[&ModeResult], has_own_rate: bool) -> Option<String> {
     const VALUE_CHARACTERS_MAX: usize = 20;
     let settings = twins.iter().flat_map(|twin| &twin.settings);
-    let names =
-        settings.filter(|s| s.kind != SettingKind::Derived && s.name != "lr").map(|s| s.name.as_str());
+    let names = settings
+        .filter(|s| s.kind != SettingKind::Derived && !["lr", "script lr"].contains(&&*s.name))
+        .map(|s| s.name.as_str());
     let mut differing: Vec<&str> =
         names.filter(|name| twins.iter().any(|twin| twin.setting(name) != mode.setting(name))).collect();
     differing.sort_unstable();

@@ -98,6 +98,24 @@ def test_only_changed_code_is_copied_and_local_edits_survive(network):
     ]
 
 
+def test_hosts_follow_deleted_results_and_changes_that_keep_size_and_time(network):
+    for start in 7, 8:
+        script = SCRIPT.replace("7,", f"{start},").replace('"result.txt", "w"', '"result.txt", "x"')
+        network.laptop.write({"train.py": script})
+        os.utime(network.home / "train.py", (1e9, 1e9))
+        network.start(f"train --name a {PYTHON}").finish()
+        np.testing.assert_array_equal(load_file(network.home / "runs/a/model.safetensors")["w"], 200 + start)
+        shutil.rmtree(network.home / "runs")
+        (network.home / "result.txt").unlink()
+    assert (network.copy_on(0) / ".windlass-removed/runs%a/model.safetensors").exists()
+
+
+def test_results_from_elsewhere_are_not_mixed_with_new_ones(network):
+    network.laptop.write({"out/runs/a/plan.toml": ""})
+    for command in f"compare {MODEL} --modes sync --out out", "train --resume out/runs/a":
+        assert "holds results that are not on vm0" in network.start(command).finish(2).stderr
+
+
 def test_mistakes_are_named_before_anything_trains(network):
     def error(code, command=f"train {MODEL}", **options):
         return network.start(command, **options).finish(code).stderr

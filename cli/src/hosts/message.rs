@@ -59,6 +59,9 @@ pub(super) enum Message {
     },
 
     // Files are copied in both directions with these.
+    /// The controller's files, each with the digest of its contents.
+    Sources(Vec<(FileEntry, String)>),
+    /// The first host's results.
     Offer(Vec<FileEntry>),
     /// `others` were copied by an earlier command, and are not on offer now.
     Wanted {
@@ -66,6 +69,11 @@ pub(super) enum Message {
         others: Vec<PathBuf>,
     },
     Remove(Vec<PathBuf>),
+    /// Results that the user has deleted on the controller's machine.
+    SetAside(Vec<PathBuf>),
+    /// Asks whether any of these files exists.
+    Find(Vec<PathBuf>),
+    Found(bool),
     /// The payloads of the following chunks are this file. An empty chunk ends it.
     File(FileEntry),
     Chunk,
@@ -160,7 +168,7 @@ pub(super) struct Host {
     pub(super) info: HostInfo,
 }
 
-/// A file. Two with the same length and time are taken to be equal.
+/// One version of a file.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) struct FileEntry {
     pub(super) path: PathBuf,

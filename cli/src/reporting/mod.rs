@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use windlass_common::plan::{Partition, Plan};
+use windlass_common::plan::{Mode, Partition, Plan};
 use windlass_common::records::Summary;
 use windlass_report::format::listed;
 use windlass_report::{
@@ -124,7 +124,14 @@ pub(crate) fn assemble(mut study: Study) -> Outcome<Comparison> {
     comparison.title = title(&compared);
     comparison.warnings = timing_warnings(&study);
     comparison.warnings.extend(caveats(&compared));
-    if study.rows.iter().flat_map(Row::records).any(RunRecord::has_logged_metrics) {
+    let is_in_lockstep =
+        |plan: &Plan| matches!(plan.mode, Mode::Sync { .. }) && plan.training.interval.is_none();
+    if study
+        .rows
+        .iter()
+        .flat_map(Row::records)
+        .any(|run| run.has_logged_metrics() && !is_in_lockstep(&run.plan))
+    {
         comparison.warnings.push(logged::WARNING.to_owned());
     }
     comparison.warnings.extend(study.warnings);

@@ -6,6 +6,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use windlass_checkpoint::file_digest;
 use windlass_common::exit::Exit;
 
 use crate::error::{Failure, OrExit, Outcome};
@@ -19,6 +20,8 @@ use crate::run_dir;
 const COPIES: &str = ".windlass";
 /// Lists the files that have been copied here, so that they can be removed once the originals are.
 const COPIED_FILE: &str = ".windlass-copied.json";
+/// Holds results that the user has deleted. They may only have been moved, and their checkpoints exist nowhere else.
+const REMOVED: &str = ".windlass-removed";
 
 /// Changes the working directory.
 pub(super) fn enter(directory: &Path, is_copy: bool) -> Outcome<()> {
@@ -32,6 +35,15 @@ pub(super) fn enter(directory: &Path, is_copy: bool) -> Outcome<()> {
     created
         .and_then(|()| std::env::set_current_dir(&directory))
         .or_fail(Exit::Input, format!("could not enter {}", directory.display()))
+}
+
+/// Moves a file or directory into [`REMOVED`], in place of an earlier one with its path.
+fn set_aside(path: &Path) -> Outcome<()> {
+    let target = Path::new(REMOVED).join(path.to_string_lossy().replace('/', "%"));
+    let _ = fs::remove_file(&target).or_else(|_| fs::remove_dir_all(&target));
+    fs::create_dir_all(REMOVED)
+        .and_then(|()| fs::rename(path, target))
+        .or_fail(Exit::System, format!("could not move {} to {REMOVED}", path.display()))
 }
 
 pub(super) struct Workspace {
@@ -60,7 +72,13 @@ impl Workspace {
 
     pub(super) async fn handle(&mut self, request: Message, payload: &[u8]) -> Outcome<()> {
         match request {
-            Message::Offer(files) => self.answer_offer(files),
+            Message::Sources(files) => self.ask_for_changed(files).await?,
+            Message::SetAside(paths) => {
+                paths.iter().filter(|path| path.exists()).try_for_each(|path| set_aside(path))?
+            }
+            Message::Find(paths) => {
+                self.controller.send(Message::Found(paths.iter().any(|path| path.exists())))
+            }
             Message::Remove(paths) => self.remove(&paths)?,
             Message::File(entry) => self.arriving = Some(Arriving::begin(entry)?),
             Message::Chunk => {
@@ -86,13 +104,18 @@ impl Workspace {
         Ok(())
     }
 
-    fn answer_offer(&mut self, files: Vec<FileEntry>) {
+    async fn ask_for_changed(&mut self, files: Vec<(FileEntry, String)>) -> Outcome<()> {
         self.copied = serde_json::from_slice(&fs::read(COPIED_FILE).unwrap_or_default()).unwrap_or_default();
-        let offered = BTreeSet::from_iter(files.iter().map(|file| file.path.clone()));
-        let paths = files.into_iter().filter(|file| !file.is_here()).map(|file| file.path).collect();
+        let offered = BTreeSet::from_iter(files.iter().map(|(file, _)| file.path.clone()));
+        let changed = files.into_iter().filter(|(file, digest)| {
+            !(file.is_here() && file_digest(&file.path).is_ok_and(|own| own == *digest))
+        });
+        let paths = tokio::task::spawn_blocking(|| changed.map(|(file, _)| file.path).collect());
+        let paths = paths.await.or_exit(Exit::System)?;
         self.controller
             .send(Message::Wanted { paths, others: self.copied.difference(&offered).cloned().collect() });
         self.copied.extend(offered);
+        Ok(())
     }
 
     fn remove(&mut self, paths: &[PathBuf]) -> Outcome<()> {

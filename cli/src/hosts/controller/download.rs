@@ -12,6 +12,7 @@ use super::job::{Job, LOCALHOST};
 use crate::error::{Failure, Outcome};
 use crate::hosts::files::{Arriving, relative};
 use crate::hosts::message::FileEntry;
+use crate::run_dir::PLAN_FILE;
 use crate::ui::{remark_once, shell};
 
 pub(super) struct Downloads<'a> {
@@ -32,6 +33,26 @@ impl<'a> Downloads<'a> {
             fs::create_dir_all(ledgers).and_then(|()| fs::read_to_string(&ledger)).unwrap_or_default();
         let known = lines.lines().filter_map(|line| serde_json::from_str(line).ok());
         Self { job, known: known.chain(job.files.values().cloned()).collect(), ledger, arriving: None }
+    }
+
+    /// The earlier downloads that no longer exist here. The directory of a run or a comparison precedes its files.
+    pub(super) fn deleted(&self) -> Vec<PathBuf> {
+        let files = self.known.iter().map(|file| relative(&self.job.directory, &file.path));
+        let mut paths = BTreeSet::from_iter(files);
+        let markers = paths.iter().filter(|file| file.ends_with(PLAN_FILE) || file.ends_with("report.html"));
+        let directories = Vec::from_iter(markers.map(|file| relative(&self.job.directory, &file.join(".."))));
+        paths.extend(directories);
+        paths.retain(|path| matches!(path.try_exists(), Ok(false)));
+        Vec::from_iter(paths)
+    }
+
+    /// Once the hosts know of the deletions, a new result with the same path must not count as deleted.
+    pub(super) fn forget(&mut self, deleted: &[PathBuf]) {
+        if !deleted.is_empty() {
+            let _ = fs::remove_file(&self.ledger);
+            let remaining = std::mem::take(&mut self.known).into_iter().filter(|file| file.path.exists());
+            remaining.for_each(|entry| self.remember(entry));
+        }
     }
 
     /// The offered files that are new, or are missing here.

@@ -6,6 +6,7 @@ use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use windlass_checkpoint::file_digest;
 use windlass_common::exit::Exit;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -43,6 +44,8 @@ pub(crate) struct Job {
     /// The program that runs the script.
     pub(super) program: Option<OsString>,
     pub(super) files: BTreeMap<PathBuf, FileEntry>,
+    /// The digests of `files`, in their order.
+    pub(super) digests: Vec<String>,
     pub(super) outputs: Vec<PathBuf>,
     pub(super) is_quiet: bool,
 }
@@ -76,6 +79,8 @@ impl Job {
             inputs.push(data.clone().into());
             arguments.splice(1..1, ["--data".into(), data]);
         }
+        let named_run =
+            values("name").pop().filter(|_| !given.has("run-dir")).map(|name| Path::new(RUNS).join(name));
         let mut job = Self {
             hosts,
             setup: flags.remote_setup.clone(),
@@ -86,7 +91,8 @@ impl Job {
             arguments,
             program: None,
             files: BTreeMap::new(),
-            outputs: OUTPUTS.into_iter().flat_map(values).map(PathBuf::from).collect(),
+            digests: Vec::new(),
+            outputs: OUTPUTS.into_iter().flat_map(values).map(PathBuf::from).chain(named_run).collect(),
             is_quiet: given.has("quiet"),
         };
         if job.hosts.iter().any(|host| job.directory_on(host).1) {
@@ -129,6 +135,10 @@ impl Job {
         check_size(self.files.values().collect())?;
         let inputs = inputs.iter().flat_map(|path| selection::contents(&relative(path)));
         self.files.extend(inputs.map(|file| (file.path.clone(), file)));
+        let digest = |path: &PathBuf| {
+            file_digest(path).or_fail(Exit::Input, format!("could not read {}", path.display()))
+        };
+        self.digests = self.files.keys().map(digest).collect::<Outcome<_>>()?;
         Ok(())
     }
 

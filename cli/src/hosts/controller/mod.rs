@@ -5,17 +5,20 @@ mod job;
 mod login;
 mod relay;
 
+use std::path::PathBuf;
+
 use futures_util::future::{join_all, try_join_all};
 use windlass_common::exit::Exit;
 use windlass_common::ids::ServerId;
 use windlass_process::EndRequests;
 use windlass_transport::{Role, RunAuthority};
 
-use super::files;
 use super::hardware::host_and_port;
 use super::message::{Host, HostInfo, Message};
+use super::{files, selection};
 use crate::args::HostSpec;
-use crate::error::{OrExit, Outcome, interrupted};
+use crate::error::{Failure, OrExit, Outcome, interrupted};
+use crate::run_dir::PLAN_FILE;
 use crate::ui::format::counted;
 use crate::ui::remark;
 use download::Downloads;
@@ -33,17 +36,21 @@ pub(crate) async fn run(job: &Job) -> Outcome<u8> {
         () = signals.next() => return Err(interrupted()),
     };
     let result = async {
+        let mut downloads = Downloads::new(job);
+        let deleted = downloads.deleted();
         let hosts = tokio::select! {
-            hosts = prepare(job, &mut logins) => hosts?,
+            hosts = prepare(job, &mut logins, &deleted) => hosts?,
             () = signals.next() => return Err(interrupted()),
         };
+        downloads.forget(&deleted);
+        check_outputs(job, &mut logins[0]).await?;
         let first = &logins[0].sender;
         first.send(Message::Lead { arguments: job.arguments.clone(), taken: job::existing_runs() });
         first.send(Message::ToLeader(Box::new(Message::Hosts {
             hosts,
             environment: job.environment_digest(),
         })));
-        relay::run(&mut logins, Downloads::new(job), &mut signals).await
+        relay::run(&mut logins, downloads, &mut signals).await
     };
     let result = result.await;
     tokio::select! {
@@ -51,6 +58,22 @@ pub(crate) async fn run(job: &Job) -> Outcome<u8> {
         () = signals.next() => {}
     }
     result
+}
+
+/// Rejects an output directory whose runs the first host does not have, since it could neither resume nor reuse them.
+async fn check_outputs(job: &Job, first: &mut Login) -> Outcome<()> {
+    let (name, (_, is_copy)) = (&job.hosts[0].name, job.directory_on(&job.hosts[0]));
+    for output in job.outputs.iter().filter(|output| output.is_dir()) {
+        let on_host = if is_copy { files::relative(&job.directory, output) } else { output.clone() };
+        let plans = Vec::from_iter(
+            selection::contents(&on_host).map(|file| file.path).filter(|path| path.ends_with(PLAN_FILE)),
+        );
+        if !plans.is_empty() && !matches!(first.ask(Message::Find(plans)).await?, Message::Found(true)) {
+            return Err(Failure::usage(format!("{} holds results that are not on {name}", output.display()))
+                .with_hint("choose another directory, or continue with the first host that made them"));
+        }
+    }
+    Ok(())
 }
 
 /// A host that has the code, and answers probes.
@@ -62,11 +85,11 @@ struct Listening {
     copied: usize,
 }
 
-async fn prepare(job: &Job, logins: &mut [Login]) -> Outcome<Vec<Host>> {
+async fn prepare(job: &Job, logins: &mut [Login], deleted: &[PathBuf]) -> Outcome<Vec<Host>> {
     let authority = RunAuthority::new("probe").or_exit(Exit::System)?;
     let setups = (0..).zip(&job.hosts).zip(logins.iter_mut()).map(async |((index, host), login)| {
         let identity = authority.issue(Role::Server(ServerId(index))).or_exit(Exit::System)?;
-        set_up(job, host, login, identity.to_pem()).await
+        set_up(job, host, login, identity.to_pem(), deleted).await
     });
     let listening = try_join_all(setups).await?;
     let probes = logins.iter_mut().enumerate().map(|(index, login)| probe(login, index, &listening));
@@ -90,14 +113,20 @@ async fn prepare(job: &Job, logins: &mut [Login]) -> Outcome<Vec<Host>> {
     Ok(listening.into_iter().enumerate().map(describe).collect())
 }
 
-async fn set_up(job: &Job, host: &HostSpec, login: &mut Login, identity: &str) -> Outcome<Listening> {
+async fn set_up(
+    job: &Job,
+    host: &HostSpec,
+    login: &mut Login,
+    identity: &str,
+    deleted: &[PathBuf],
+) -> Outcome<Listening> {
     let (directory, is_copy) = job.directory_on(host);
     let Message::Entered(info) =
         login.ask(Message::Enter { directory, is_copy, environment: job.environment.clone() }).await?
     else {
         return Err(login.unexpected());
     };
-    let copied = if is_copy { upload(job, login).await? } else { 0 };
+    let copied = if is_copy { upload(job, login, deleted).await? } else { 0 };
     let Message::Listening { port } = login.ask(Message::Listen { identity: identity.to_owned() }).await?
     else {
         return Err(login.unexpected());
@@ -116,9 +145,10 @@ async fn set_up(job: &Job, host: &HostSpec, login: &mut Login, identity: &str) -
 }
 
 /// Copies the files that differ, and returns their number.
-async fn upload(job: &Job, login: &mut Login) -> Outcome<usize> {
+async fn upload(job: &Job, login: &mut Login, deleted: &[PathBuf]) -> Outcome<usize> {
+    login.sender.send(Message::SetAside(deleted.to_vec()));
     let Message::Wanted { paths, mut others } =
-        login.ask(Message::Offer(job.files.values().cloned().collect())).await?
+        login.ask(Message::Sources(job.files.values().cloned().zip(job.digests.clone()).collect())).await?
     else {
         return Err(login.unexpected());
     };
