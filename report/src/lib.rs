@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn warnings_come_before_the_tables_and_are_stored_in_json() {
+    fn warnings_begin_the_page_end_the_terminal_report_and_are_stored_in_json() {
         let mut comparison = sample::comparison(2, 2);
         let mut stored = serde_json::to_value(&comparison).unwrap();
         stored.as_object_mut().unwrap().remove("warnings");
@@ -72,9 +72,9 @@ mod tests {
 
         let warning = "12 steps took longer than --step-time";
         comparison.warnings.push(warning.into());
-        for text in rendered(&comparison) {
-            assert!(text.find(warning).unwrap() < text.find("Cost to reach").unwrap(), "{text}");
-        }
+        let [text, page] = rendered(&comparison);
+        assert!(text.ends_with(warning), "{text}");
+        assert!(page.find(warning).unwrap() < page.find("Cost to reach").unwrap(), "{page}");
         assert_eq!(serde_json::from_str::<Comparison>(&json(&comparison)).unwrap().warnings, [warning]);
     }
 

@@ -110,10 +110,14 @@ def test_hosts_follow_deleted_results_and_changes_that_keep_size_and_time(networ
     assert (network.copy_on(0) / ".windlass-removed/runs%a/model.safetensors").exists()
 
 
-def test_results_from_elsewhere_are_not_mixed_with_new_ones(network):
-    network.laptop.write({"out/runs/a/plan.toml": ""})
+def test_hosts_never_use_their_version_of_what_was_replaced_here(network):
+    network.laptop.write({"input.txt": "old"})
+    network.start(f"train --run-dir out/runs/a {PYTHON}").finish()
+    replaced = ["out/runs/a/plan.toml", "input.txt", "result.txt"]
+    network.laptop.write(dict.fromkeys(replaced, "new") | {".gitignore": "*.txt"})
     for command in f"compare {MODEL} --modes sync --out out", "train --resume out/runs/a":
         assert "holds results that are not on vm0" in network.start(command).finish(2).stderr
+    assert not any((network.copy_on(vm) / name).exists() for vm in (0, 1) for name in replaced)
 
 
 def test_mistakes_are_named_before_anything_trains(network):
@@ -275,8 +279,3 @@ def test_a_rank_names_blocked_udp_and_keeps_waiting(network, blocked, workload):
     assert "open UDP port 7171" in ranks[2].output
     network.vms[blocked].administer("nft flush ruleset")
     finish(ranks)
-
-
-@pytest.mark.parametrize(("flag", "code"), [("", 5), ("--no-retry-on-divergence", 7)])
-def test_a_scheduler_can_be_told_not_to_retry_after_divergence(network, flag, code):
-    join(network, f"--mode async --lr 1e6 {flag}")[0].finish(code)

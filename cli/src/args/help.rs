@@ -16,7 +16,7 @@ const SHORT_HELP: [(&str, &str); 7] = [
     ("join", "host coordinator identity model data mode workers servers epochs batch-size lr"),
     (
         "compare",
-        "modes target vary seeds out model data workers epochs batch-size lr clients partition step-time hosts",
+        "modes target vary seeds out model data workers epochs batch-size lr clients partition hosts",
     ),
     (
         "serve",
@@ -34,8 +34,7 @@ const EXAMPLES: [(&str, &str); 22] = [
         "windlass train --model cnn --epochs 2
          windlass train --data wine.csv --epochs 50
          windlass train --mode fedavg --clients 100 --partition shards:2
-         windlass train --mode async --workers 4 -- python train.py
-         windlass train --hosts vm0,vm1,vm2 -- python train.py
+         windlass train --mode async --hosts vm0,vm1,vm2 -- python train.py
          windlass train --resume runs/2nn-sync-1 --epochs 16",
     ),
     (

@@ -412,6 +412,8 @@ fn every_fixed_flag_may_be_repeated_but_not_changed() {
         (timed, "slow-pattern", "rotate:5", "permanent"),
         (fedavg, "client-dropout", "0.1", "0.2"),
         ("", "link-rate", "10mbit", "20mbit"),
+        ("", "server-link-rate", "10mbit", "20mbit"),
+        ("", "link-latency", "10ms", "20ms"),
     ];
     for (context, flag, first, other) in cases {
         let [first, other] = [first, other].map(|value| format!("{context} --{flag} {value}"));

@@ -17,6 +17,8 @@ pub(super) const GREETING: &str = "windlass agent ";
 pub(super) const VERSION: &str = env!("WINDLASS_VERSION");
 /// Holds the process id of the agent that has started a leader. The leader's standard input is its channel.
 pub(super) const AGENT_VARIABLE: &str = "WINDLASS_AGENT";
+/// Holds results that the user has deleted. They may only have been moved, and their checkpoints exist nowhere else.
+pub(super) const REMOVED: &str = ".windlass-removed";
 
 /// Identifies a process among those of all agents.
 pub(super) type ProcessId = u64;
@@ -66,10 +68,10 @@ pub(super) enum Message {
     /// `others` were copied by an earlier command, and are not on offer now.
     Wanted {
         paths: Vec<PathBuf>,
-        others: Vec<PathBuf>,
+        others: Vec<FileEntry>,
     },
     Remove(Vec<PathBuf>),
-    /// Results that the user has deleted on the controller's machine.
+    /// Files and directories that the user has deleted or changed on the controller's machine.
     SetAside(Vec<PathBuf>),
     /// Asks whether any of these files exists.
     Find(Vec<PathBuf>),

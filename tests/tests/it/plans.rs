@@ -96,9 +96,9 @@ fn latency_and_the_rate_of_servers_require_format_7() {
         Plan::parse(&plan.to_text()).map(|parsed| assert_eq!(parsed, plan)).map_err(|error| error.to_string())
     };
     parse(6, None, None).unwrap();
-    parse(7, Some("40ms"), Some("20Mbit")).unwrap();
+    parse(7, Some("40ms"), Some("20mbit")).unwrap();
     assert!(parse(6, Some("40ms"), None).unwrap_err().contains("requires format 7"));
-    assert!(parse(6, None, Some("20Mbit")).unwrap_err().contains("requires format 7"));
+    assert!(parse(6, None, Some("20mbit")).unwrap_err().contains("requires format 7"));
 }
 
 fn with_tables(seed: u64) -> Plan {

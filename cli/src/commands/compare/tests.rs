@@ -189,12 +189,14 @@ const TRAINING_FLAGS: [(&str, &str, &str); 62] = [
     ("straggler-work", "dropped", "--local-epochs 3 --stragglers 0.5"),
     ("client-dropout", "0.2", ""),
 ];
-const EMULATION_FLAGS: [(&str, &str, &str); 5] = [
+const EMULATION_FLAGS: [(&str, &str, &str); 7] = [
     ("step-time", "const:5ms", ""),
     ("slow-workers", "1", "--step-time const:5ms"),
     ("slow-factor", "2", "--step-time const:5ms --slow-workers 1"),
     ("slow-pattern", "rotate:5", "--step-time const:5ms --slow-workers 1"),
     ("link-rate", "10mbit", ""),
+    ("server-link-rate", "10mbit", ""),
+    ("link-latency", "40ms", ""),
 ];
 /// The flags of the comparison itself, in the same form.
 const COMPARISON_FLAGS: [(&str, &str, &str); 13] = [
@@ -238,7 +240,8 @@ fn the_cases_cover_every_flag() {
     let command = args::command();
     let flags = command.find_subcommand("compare").unwrap().get_arguments().filter_map(clap::Arg::get_long);
     let cases = TRAINING_FLAGS.iter().chain(&EMULATION_FLAGS).chain(&COMPARISON_FLAGS).chain(&REJECTED_FLAGS);
-    assert_eq!(BTreeSet::from_iter(flags), cases.map(|case| case.0).collect());
+    // tests/python/test_hosts.py covers the flags that name hosts.
+    assert_eq!(BTreeSet::from_iter(flags), cases.map(|case| case.0).chain(args::HostFlags::NAMES).collect());
 }
 
 /// `windlass train` decides which modes a flag applies to. What changes a plan must also show in the report.
@@ -321,7 +324,7 @@ fn flags_that_would_have_no_effect_or_an_unfair_one_are_rejected() {
         ("--modes sync,async --lr 0.1 -- script", "cannot be used with a script"),
         ("--lr 0.1 -- script", "`--server-lr`"),
         ("--partition own -- script", "`--partition own`"),
-        ("--modes diloco --lr auto -- script", "no validation set"),
+        ("--modes diloco --lr auto -- script", "put {lr} in"),
         ("--modes sync,diloco:5 --sync-every 9 -- script", "applies to none of the modes"),
         ("--modes fedavg,fedbuff --evaluate-every 9 -- script", "no known size"),
     ] {

@@ -12,7 +12,7 @@ use windlass_common::exit::Exit;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::hosts::channel::Sender;
 use crate::hosts::files::{self, Arriving};
-use crate::hosts::message::{FileEntry, Message};
+use crate::hosts::message::{FileEntry, Message, REMOVED};
 use crate::hosts::selection;
 use crate::run_dir;
 
@@ -20,8 +20,6 @@ use crate::run_dir;
 const COPIES: &str = ".windlass";
 /// Lists the files that have been copied here, so that they can be removed once the originals are.
 const COPIED_FILE: &str = ".windlass-copied.json";
-/// Holds results that the user has deleted. They may only have been moved, and their checkpoints exist nowhere else.
-const REMOVED: &str = ".windlass-removed";
 
 /// Changes the working directory.
 pub(super) fn enter(directory: &Path, is_copy: bool) -> Outcome<()> {
@@ -112,8 +110,10 @@ impl Workspace {
         });
         let paths = tokio::task::spawn_blocking(|| changed.map(|(file, _)| file.path).collect());
         let paths = paths.await.or_exit(Exit::System)?;
-        self.controller
-            .send(Message::Wanted { paths, others: self.copied.difference(&offered).cloned().collect() });
+        self.controller.send(Message::Wanted {
+            paths,
+            others: self.copied.difference(&offered).filter_map(|path| FileEntry::at(path)).collect(),
+        });
         self.copied.extend(offered);
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Saves the first host's results, without overwriting a file that was made or edited on this machine.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use super::job::{Job, LOCALHOST};
 use crate::error::{Failure, Outcome};
 use crate::hosts::files::{Arriving, relative};
 use crate::hosts::message::FileEntry;
-use crate::run_dir::PLAN_FILE;
+use crate::run_dir::{EVENTS_FILE, PLAN_FILE};
 use crate::ui::{remark_once, shell};
 
 pub(super) struct Downloads<'a> {
@@ -20,6 +20,8 @@ pub(super) struct Downloads<'a> {
     /// Every version of a file that this host is known to have had, and the file that lists those it has sent.
     known: HashSet<FileEntry>,
     ledger: PathBuf,
+    /// The latest version of each file that earlier commands have saved.
+    earlier: BTreeMap<PathBuf, FileEntry>,
     arriving: Option<Arriving>,
 }
 
@@ -31,28 +33,48 @@ impl<'a> Downloads<'a> {
         // Without a ledger, more files count as edited, and nothing is lost.
         let lines =
             fs::create_dir_all(ledgers).and_then(|()| fs::read_to_string(&ledger)).unwrap_or_default();
-        let known = lines.lines().filter_map(|line| serde_json::from_str(line).ok());
-        Self { job, known: known.chain(job.files.values().cloned()).collect(), ledger, arriving: None }
+        let saved =
+            Vec::from_iter(lines.lines().filter_map(|line| serde_json::from_str::<FileEntry>(line).ok()));
+        let known = saved.iter().chain(job.files.values()).cloned().collect();
+        let earlier = saved.into_iter().map(|file| (relative(&job.directory, &file.path), file)).collect();
+        Self { job, known, ledger, earlier, arriving: None }
     }
 
-    /// The earlier downloads that no longer exist here. The directory of a run or a comparison precedes its files.
-    pub(super) fn deleted(&self) -> Vec<PathBuf> {
-        let files = self.known.iter().map(|file| relative(&self.job.directory, &file.path));
-        let mut paths = BTreeSet::from_iter(files);
-        let markers = paths.iter().filter(|file| file.ends_with(PLAN_FILE) || file.ends_with("report.html"));
-        let directories = Vec::from_iter(markers.map(|file| relative(&self.job.directory, &file.join(".."))));
-        paths.extend(directories);
-        paths.retain(|path| matches!(path.try_exists(), Ok(false)));
-        Vec::from_iter(paths)
-    }
-
-    /// Once the hosts know of the deletions, a new result with the same path must not count as deleted.
-    pub(super) fn forget(&mut self, deleted: &[PathBuf]) {
-        if !deleted.is_empty() {
-            let _ = fs::remove_file(&self.ledger);
-            let remaining = std::mem::take(&mut self.known).into_iter().filter(|file| file.path.exists());
-            remaining.for_each(|entry| self.remember(entry));
+    /// The earlier downloads that have since been deleted or changed here, unless they are about to be uploaded, in
+    /// sorted order. A run or a comparison that was deleted or replaced is listed as its directory.
+    pub(super) fn outdated(&self) -> Vec<PathBuf> {
+        let mut paths = BTreeSet::new();
+        for (path, file) in &self.earlier {
+            if file.is_here() || self.job.files.contains_key(path) {
+                continue;
+            }
+            let directory = path.parent().filter(|directory| directory.file_name().is_some());
+            let identifies_run = path.ends_with(PLAN_FILE) || path.ends_with(EVENTS_FILE);
+            let is_outdated = |directory: &&Path| match directory.exists() {
+                true => identifies_run && path.exists() && directory.join(PLAN_FILE).exists(),
+                false => identifies_run || path.ends_with("report.html"),
+            };
+            paths.extend(directory.filter(is_outdated).map(Path::to_owned));
+            paths.insert(path.clone());
         }
+        let mut paths = Vec::from_iter(paths);
+        paths.dedup_by(|path, directory| path.starts_with(directory));
+        paths
+    }
+
+    /// Once the hosts have set these aside, a new result with the same path must not count as outdated.
+    pub(super) fn forget(&mut self, outdated: &[PathBuf]) {
+        if outdated.is_empty() {
+            return;
+        }
+        let _ = fs::remove_file(&self.ledger);
+        self.known.clear();
+        for (path, file) in std::mem::take(&mut self.earlier) {
+            if !path.ancestors().any(|path| outdated.binary_search(&path.to_owned()).is_ok()) {
+                self.remember(file);
+            }
+        }
+        self.known.extend(self.job.files.values().cloned());
     }
 
     /// The offered files that are new, or are missing here.

@@ -14,13 +14,13 @@ use windlass_process::EndRequests;
 use windlass_transport::{Role, RunAuthority};
 
 use super::hardware::host_and_port;
-use super::message::{Host, HostInfo, Message};
+use super::message::{Host, HostInfo, Message, REMOVED};
 use super::{files, selection};
 use crate::args::HostSpec;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::run_dir::PLAN_FILE;
 use crate::ui::format::counted;
-use crate::ui::remark;
+use crate::ui::{remark, remark_once};
 use download::Downloads;
 pub(crate) use job::Job;
 use login::Login;
@@ -37,12 +37,12 @@ pub(crate) async fn run(job: &Job) -> Outcome<u8> {
     };
     let result = async {
         let mut downloads = Downloads::new(job);
-        let deleted = downloads.deleted();
+        let outdated = downloads.outdated();
         let hosts = tokio::select! {
-            hosts = prepare(job, &mut logins, &deleted) => hosts?,
+            hosts = prepare(job, &mut logins, &outdated) => hosts?,
             () = signals.next() => return Err(interrupted()),
         };
-        downloads.forget(&deleted);
+        downloads.forget(&outdated);
         check_outputs(job, &mut logins[0]).await?;
         let first = &logins[0].sender;
         first.send(Message::Lead { arguments: job.arguments.clone(), taken: job::existing_runs() });
@@ -70,7 +70,8 @@ async fn check_outputs(job: &Job, first: &mut Login) -> Outcome<()> {
         );
         if !plans.is_empty() && !matches!(first.ask(Message::Find(plans)).await?, Message::Found(true)) {
             return Err(Failure::usage(format!("{} holds results that are not on {name}", output.display()))
-                .with_hint("choose another directory, or continue with the first host that made them"));
+                .with_hint(format!("choose another directory, omit `--hosts`, or use the first host that made them; a run that you \
+                     have moved may be in {REMOVED} there")));
         }
     }
     Ok(())
@@ -85,11 +86,11 @@ struct Listening {
     copied: usize,
 }
 
-async fn prepare(job: &Job, logins: &mut [Login], deleted: &[PathBuf]) -> Outcome<Vec<Host>> {
+async fn prepare(job: &Job, logins: &mut [Login], outdated: &[PathBuf]) -> Outcome<Vec<Host>> {
     let authority = RunAuthority::new("probe").or_exit(Exit::System)?;
     let setups = (0..).zip(&job.hosts).zip(logins.iter_mut()).map(async |((index, host), login)| {
         let identity = authority.issue(Role::Server(ServerId(index))).or_exit(Exit::System)?;
-        set_up(job, host, login, identity.to_pem(), deleted).await
+        set_up(job, host, login, identity.to_pem(), outdated).await
     });
     let listening = try_join_all(setups).await?;
     let probes = logins.iter_mut().enumerate().map(|(index, login)| probe(login, index, &listening));
@@ -118,7 +119,7 @@ async fn set_up(
     host: &HostSpec,
     login: &mut Login,
     identity: &str,
-    deleted: &[PathBuf],
+    outdated: &[PathBuf],
 ) -> Outcome<Listening> {
     let (directory, is_copy) = job.directory_on(host);
     let Message::Entered(info) =
@@ -126,7 +127,7 @@ async fn set_up(
     else {
         return Err(login.unexpected());
     };
-    let copied = if is_copy { upload(job, login, deleted).await? } else { 0 };
+    let copied = if is_copy { upload(job, login, outdated).await? } else { 0 };
     let Message::Listening { port } = login.ask(Message::Listen { identity: identity.to_owned() }).await?
     else {
         return Err(login.unexpected());
@@ -145,9 +146,9 @@ async fn set_up(
 }
 
 /// Copies the files that differ, and returns their number.
-async fn upload(job: &Job, login: &mut Login, deleted: &[PathBuf]) -> Outcome<usize> {
-    login.sender.send(Message::SetAside(deleted.to_vec()));
-    let Message::Wanted { paths, mut others } =
+async fn upload(job: &Job, login: &mut Login, outdated: &[PathBuf]) -> Outcome<usize> {
+    set_aside(login, outdated.to_vec());
+    let Message::Wanted { paths, others } =
         login.ask(Message::Sources(job.files.values().cloned().zip(job.digests.clone()).collect())).await?
     else {
         return Err(login.unexpected());
@@ -155,10 +156,21 @@ async fn upload(job: &Job, login: &mut Login, deleted: &[PathBuf]) -> Outcome<us
     if !paths.iter().all(|path| job.files.contains_key(path)) {
         return Err(login.unexpected());
     }
-    others.retain(|path| !path.is_file());
+    let others = Vec::from_iter(others.into_iter().filter(|file| !file.is_here()).map(|file| file.path));
+    set_aside(login, others.iter().filter(|path| path.is_file()).cloned().collect());
     login.sender.send(Message::Remove(others));
     files::send(&paths, &login.sender).await?;
     Ok(paths.len())
+}
+
+fn set_aside(login: &Login, paths: Vec<PathBuf>) {
+    for path in paths.iter().filter(|path| path.exists()) {
+        remark_once(&format!(
+            "note: {} has changed here but is not copied, so the hosts' version is moved to {REMOVED}",
+            path.display()
+        ));
+    }
+    login.sender.send(Message::SetAside(paths));
 }
 
 /// The addresses of each other host that this one reaches.

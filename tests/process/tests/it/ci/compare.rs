@@ -63,8 +63,8 @@ fn a_comparison_is_complete_and_repeats_no_run() {
     let first = compare(&format!("{modes} 2"), &out);
     for name in ["report.html", "report.json", "report.csv", "curves.csv"] {
         assert!(fs::metadata(out.join(name)).unwrap().len() > 100, "{name}");
-        assert!(first.stdout.contains(name), "{name} is named at the end:\n{}", first.stdout);
     }
+    assert!(first.stdout.lines().last().unwrap().contains("report.html"), "{}", first.stdout);
     let found = report(&out);
     let names: Vec<_> = rows(&found).into_iter().map(|(name, _, seed, _)| format!("{name} {seed}")).collect();
     let expected =
