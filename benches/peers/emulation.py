@@ -21,7 +21,7 @@ MODES = {
     "fedavg": "--rounds 60 --clients 3 --cohort 3 --local-steps 5",
 }
 LINKS = {
-    "--link-rate 20mbit --server-link-rate 20mbit": (networks.connected, Network(4, mbit=20)),
+    "--link-rate 20mbit --server-link-rate 20mbit": (networks.connected, Network(4, mbit=20, burst_kib=3)),
     "--link-rate 100mbit --link-latency 40ms": (networks.star, Network(4, mbit=100, round_trip_ms=40)),
 }
 

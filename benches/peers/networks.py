@@ -25,6 +25,8 @@ class Network:
     mbit: float | None = None
     round_trip_ms: int = 0
     loss_percent: float = 0
+    # A switch lets this much through at once after a pause.
+    burst_kib: int = 64
 
 
 def isolate() -> None:
@@ -85,7 +87,7 @@ def connected(network: Network, tcp: str) -> Iterator[None]:
                 f"{ip} route replace 10.78.0.0/24 dev eth0 congctl {tcp}",
             )
             if network.mbit and not network.round_trip_ms:
-                limit = f"root tbf rate {network.mbit}mbit burst 64k latency 50ms"
+                limit = f"root tbf rate {network.mbit}mbit burst {network.burst_kib}k latency 50ms"
                 _run(f"tc -n n{node} qdisc add dev eth0 {limit}", f"tc qdisc add dev port{node} {limit}")
         yield
     _run(*(f"ip netns delete n{node}" for node in nodes))

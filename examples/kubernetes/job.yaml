@@ -15,7 +15,7 @@ spec:
     rules:
       - action: Ignore        # a preempted or drained pod is replaced, and the run resumes
         onPodConditions: [{type: DisruptionTarget, status: "True"}]
-      - action: FailJob       # these errors would recur on a retry
+      - action: FailJob       # these errors would recur on a retry; 7 includes divergence
         onExitCodes: {operator: In, values: [2, 3, 7, 101]}
   template:
     spec:
@@ -25,7 +25,7 @@ spec:
       containers:
         - name: windlass
           image: windlass
-          command: [windlass, join, /mnt/runs/digits, --workers=3, --host=$(POD_IP), --no-retry-on-divergence]
+          command: [windlass, join, /mnt/runs/digits, --workers=3, --host=$(POD_IP)]
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           env:
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}

@@ -7,17 +7,6 @@ pytestmark = [
     pytest.mark.parametrize(("flag", "code"), [("", 5), ("--no-retry-on-divergence", 7)]),
 ]
 CLUSTER = "--servers 1 --workers 1"
-# Only the server notices these updates. After a worker's own NaN loss, `join` always exits with 7.
-SCRIPT = """
-import numpy as np, windlass
-windlass.train_clients(lambda arrays, _: ([arrays[0] + np.nan], 1, {}), [np.zeros(4)], clients=2, rounds=20)
-"""
-
-
-def test_join(workspace, flag, code):
-    command = f"windlass join run --host 127.0.0.1 {CLUSTER} --mode fedavg {flag} --".split()
-    done = workspace.run(*command, *workspace.write(SCRIPT), env={"WINDLASS_RANK": "0"}, code=code)
-    assert "diverged" in done.stderr
 
 
 def test_a_plain_server(workspace, flag, code):

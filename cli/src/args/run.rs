@@ -126,9 +126,6 @@ pub(crate) struct JoinFlags {
     /// Name or address at which other nodes reach this rank's server [default: as rank 0 sees it]
     #[arg(long, value_name = "HOST", help_heading = "Nodes")]
     pub(crate) advertise: Option<String>,
-    /// Exit with code 7 instead of 5 if training diverges, so that a scheduler does not retry
-    #[arg(long, help_heading = "Nodes")]
-    pub(crate) no_retry_on_divergence: bool,
     /// Make the last N ranks servers without a worker
     ///
     /// Each worker then sends and receives one copy of the model per step, however many workers there are.

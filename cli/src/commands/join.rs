@@ -4,7 +4,7 @@ use std::net::Ipv6Addr;
 use std::path::Path;
 use std::time::SystemTime;
 
-use windlass_common::exit::{Exit, FailureKind};
+use windlass_common::exit::Exit;
 use windlass_transport::CongestionControl;
 
 use super::{hosted, train};
@@ -81,10 +81,7 @@ pub(super) async fn run(flags: &JoinFlags, given: Given, started: SystemTime) ->
         identities::unshare(run);
         return Ok(());
     };
-    let mut failure = shared::mark_if_permanent(failure, run);
-    if flags.no_retry_on_divergence && failure.kind == Some(FailureKind::Diverged) {
-        failure.exit = Exit::Repeats;
-    }
+    let failure = shared::mark_if_permanent(failure, run);
     if node.shares_directory() {
         shared::record_failure(run, node.rank.launch_id.as_deref(), &failure);
     }
