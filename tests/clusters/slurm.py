@@ -74,7 +74,8 @@ def main() -> None:
         time.sleep(2)
         subprocess.run(["srun", "--partition=high", "--nodes=3", "true"], check=True)
     wait_for("the job was stopped", 120, lambda: state()[1] > 0)
-    wait_for("the job has ended", 300, lambda: state()[0] not in ("PENDING", "RUNNING", "COMPLETING"))
+    active = "PENDING", "RUNNING", "SIGNALING", "COMPLETING"
+    wait_for("the job has ended", 300, lambda: state()[0] not in active)
     print(Path(f"slurm-{job}.out").read_text(), flush=True)
 
     lost = repeated_seconds(run)
