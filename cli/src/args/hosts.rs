@@ -12,7 +12,7 @@ use windlass_common::plan::WORKERS_MAX;
 pub(crate) struct HostFlags {
     /// Run on these hosts through SSH, such as vm0,user@vm1:2
     ///
-    /// Each is [USER@]HOST[:SLOTS], where a slot is one worker. --workers N takes the first N slots, and defaults to all of
+    /// Each is `[USER@]HOST[:SLOTS]`, where a slot is one worker. --workers N takes the first N slots, and defaults to all of
     /// them. The working directory is copied to the hosts, and the results are copied back.
     #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
     pub(crate) hosts: Vec<HostSpec>,
