@@ -317,8 +317,8 @@ fn a_run_that_is_warm_allocates_no_large_buffers_and_its_kernels_nothing() {
                 _ if site.starts_with("quinn-") => pushes / ONCE_IN,
                 _ if site.starts_with("matrixmultiply-") => pushes * PRODUCTS,
                 "common/transport/src/frame/sender.rs" | "ps/src/shard/executor.rs" => pushes / BLOCK_IN,
-                // Profiles are sampled by the clock, so a slow run has a few samples.
-                "common/src/recorder.rs" => pushes / ONCE_IN,
+                // The servers of the two earlier cases each sample their profile when their run times out.
+                "common/src/recorder.rs" => 2,
                 // Whoever keeps a version keeps its buffers.
                 "ps/core/src/store/stored.rs" => (pushes / EVALUATED as usize + 1) * SLICES,
                 // The list of them doubles its room once.
