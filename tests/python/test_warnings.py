@@ -90,6 +90,13 @@ TORCH_CASES = {
         "by another number",
     ),
     "RMSE": ("loss_of = lambda x: model(x).square().mean().sqrt()\ntrain(join())", "", "such as an RMSE"),
+    "contrastive": ("loss_of = lambda x: (model(x) @ model(-x).T).mean()\ntrain(join())", "", "contrastive"),
+    "pairs by broadcasting": (
+        "loss_of = lambda x: torch.cosine_similarity(model(x)[:, None], model(-x)[None], -1).mean()\n"
+        "train(join())",
+        "",
+        "contrastive",
+    ),
     "averaged by hand": (
         "loss_of = lambda x: model(x).sum() / len(x) + model[1].weight.abs().sum()\ntrain(join())",
         "",

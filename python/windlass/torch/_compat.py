@@ -78,6 +78,14 @@ def summed_shape(node: Any) -> tuple[int, ...] | None:
     return getattr(node, "_saved_self_sym_sizes", None) if node.name() == "SumBackward0" else None
 
 
+def output_shape(node: Any, output: int = 0) -> tuple[int, ...]:
+    """Returns the shape of a tensor that an autograd node's operation produced, or () if it is unknown."""
+    try:
+        return tuple(node._input_metadata[output].shape)
+    except (AttributeError, IndexError, RuntimeError):
+        return ()
+
+
 def averaged_elements(node: Any) -> int | None:
     """Returns the number of elements, if an autograd node is a `mean()` or a loss function that takes one."""
     if node.name() == "MeanBackward0":

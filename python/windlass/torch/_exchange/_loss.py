@@ -2,6 +2,7 @@
 
 import itertools
 import math
+from collections import deque
 from collections.abc import Iterator
 from typing import Any
 
@@ -14,6 +15,8 @@ from .. import _compat
 CHECKED_STEPS = 3
 # A loss that is accumulated over time steps can have very many terms.
 _NODES_MAX = 64
+# The operations through which a batch meets the parameters.
+_LAYERS = ("Addmm", "Mm", "Bmm", "Convolution", "Embedding", "Index", "Compiled")
 
 Factors = tuple[float, ...]
 
@@ -53,6 +56,12 @@ class LossCheck:
                 element_weights.append(math.prod(factors))
                 if examples > 1:
                     self._check_sum(place, factors, examples)
+        if examples > 1 and _relates_examples(getattr(loss, "grad_fn", None), examples):
+            warn(
+                "the loss relates the examples of a batch to each other, as a contrastive loss does, but each "
+                "worker sees only its own batch, as under DDP",
+                hint="choose each worker's batch size for the number of negatives that you need",
+            )
         if element_weights and key is not None:
             _agreement.record("loss factors", key, element_weights)
 
@@ -76,6 +85,36 @@ def _is_function_of_mean(node: Any, parameter_shapes: set[tuple[int, ...]]) -> b
     inner = itertools.islice(_terms(node.next_functions[0][0]), _NODES_MAX)
     counts = {_compat.averaged_elements(term) for term, _ in inner}
     return bool(counts - {None, *map(math.prod, parameter_shapes)})
+
+
+def _relates_examples(root: Any, examples: int) -> bool:
+    """Whether the loss forms all pairs of a batch's embeddings, or their covariance."""
+    # Two augmented views of a batch are often concatenated.
+    sizes, shapes = {examples, 2 * examples}, set()
+    for node in _nearest(root):
+        shapes.add(_compat.output_shape(node))
+        if node.name().startswith(("MmBackward", "CdistBackward", "EuclideanDist")):
+            left, right = (sorted(_compat.output_shape(*edge)) for edge in node.next_functions)
+            are_embeddings = all(_is_activation(child) for child, _ in node.next_functions)
+            if are_embeddings and left == right and len(left) == 2 and sizes.intersection(left):
+                return True
+    # Broadcasting forms the pairs without a matrix product.
+    widths = {shape[2] for shape in shapes if len(shape) == 3}
+    return any({(n, 1, width), (1, n, width), (n, n)} <= shapes for n in sizes for width in widths)
+
+
+def _is_activation(node: Any) -> bool:
+    return any(source.name().startswith(_LAYERS) for source in _nearest(node))
+
+
+def _nearest(root: Any) -> Iterator[Any]:
+    """Yields a bounded number of autograd nodes, in order of their distance from the root."""
+    pending, seen = deque([root]), {None}
+    while pending and len(seen) <= _NODES_MAX:
+        if (node := pending.popleft()) not in seen:
+            seen.add(node)
+            yield node
+            pending.extend(child for child, _ in node.next_functions)
 
 
 def _terms(root: Any) -> Iterator[tuple[Any, Factors]]:
