@@ -16,6 +16,10 @@ use crate::role::Role;
 
 /// Most bytes that pass at a time if there is a rate, so that streams take turns and each wait is short.
 pub(crate) const PIECE_BYTES: usize = 16 * 1024;
+/// A sender hands over a piece in slices that take this long, but of at least a packet. The receiver's link then carries
+/// the start of a piece while the sender's carries its end, as on a real network.
+const SLICE: Duration = Duration::from_millis(1);
+const SLICE_BYTES_MIN: usize = 1200;
 /// How much time an idle link may make up for. Timers are up to 1 ms late, or more on a busy machine. Without
 /// this, that time would be lost at every piece, and a fast link would be slower than its rate.
 const BURST: Duration = Duration::from_millis(2);
@@ -91,6 +95,18 @@ impl Pacer {
     /// How many of `bytes` may pass at a time: all, if there is no rate.
     pub(crate) fn piece(&self, bytes: usize) -> usize {
         if self.has_rate() { bytes.min(PIECE_BYTES) } else { bytes }
+    }
+
+    /// The bytes in a [`SLICE`].
+    pub(crate) fn slice_bytes(&self) -> usize {
+        let bits = self.bits_per_s.load(Ordering::Relaxed) as f64 * SLICE.as_secs_f64();
+        (bits as usize / 8).max(SLICE_BYTES_MIN)
+    }
+
+    /// How long a part of a piece occupies the link.
+    pub(crate) fn duration(&self, bytes: usize) -> Duration {
+        let bits_per_s = self.bits_per_s.load(Ordering::Relaxed);
+        Duration::from_nanos((bytes as u64 * 8_000_000_000).checked_div(bits_per_s).unwrap_or(0))
     }
 
     /// Takes these bytes, and returns until when the taker must wait; `None` is not at all. If a wait is

@@ -224,13 +224,20 @@ impl FrameSender {
         let up = &self.link.up;
         let turn = (&*self.turns, self.is_urgent.load(Ordering::Relaxed));
         if up.has_rate() {
+            let mut unreserved: usize = self.chunks.iter().map(Bytes::len).sum();
+            let (mut reserved, mut reserved_until) = (0, None);
             for chunk in &mut self.chunks {
                 while !chunk.is_empty() {
-                    let piece = chunk.split_to(up.piece(chunk.len()));
-                    if let Some(until) = up.take(piece.len()) {
-                        sleep_until(until).await;
+                    if reserved == 0 {
+                        reserved = up.piece(unreserved);
+                        (unreserved, reserved_until) = (unreserved - reserved, up.take(reserved));
                     }
-                    write(&mut self.stream, turn, self.patience, &mut [piece]).await?;
+                    let slice = chunk.split_to(chunk.len().min(reserved).min(up.slice_bytes()));
+                    reserved -= slice.len();
+                    if let Some(until) = reserved_until {
+                        sleep_until(until - up.duration(reserved)).await;
+                    }
+                    write(&mut self.stream, turn, self.patience, &mut [slice]).await?;
                 }
             }
         } else {

@@ -154,6 +154,19 @@ async fn two_links_carry_the_same_bytes_at_once_and_each_both_ways() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_short_frame_crosses_two_links_in_the_time_of_one() {
+    on_network(async |network| {
+        let pair = pair(&network).await;
+        let mut stream = Stream::open(&pair.opened, &pair.accepted).await;
+        pair.client.set_link_rate(Some(LinkRate(1_000_000)));
+        pair.server.set_link_rate(Some(LinkRate(1_000_000)));
+        // A hundredth of the bytes, at a hundredth of the rate.
+        assert_time_of_two_megabytes("a short frame", async || stream.up(20_000).await).await;
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn all_connections_of_an_endpoint_share_its_link() {
     on_network(async |network| {
         let server = endpoint(&network, 1, SERVER);
