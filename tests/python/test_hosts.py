@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from machines import SETUP, VMS, Network
 from safetensors.numpy import load_file
-from workspace import can_create_namespaces
+from workspace import can_create_namespaces, until
 
 HAS_TOOLS = can_create_namespaces() and all(map(shutil.which, ["sshd", "nft", "setpriv"]))
 pytestmark = [pytest.mark.ci, pytest.mark.skipif(not HAS_TOOLS, reason="needs root, sshd and nftables")]
@@ -192,7 +192,9 @@ def test_processes_on_other_hosts_are_restarted(network):
     np.testing.assert_array_equal(load_file(network.home / "runs/a/model.safetensors")["w"], 207)
 
 
-@pytest.mark.parametrize("fault", ["Ctrl-C", "kill -9", "vm0", "vm2"])
+@pytest.mark.parametrize(
+    "fault", ["Ctrl-C", "kill -9", "vm0", "vm2", pytest.param("offline", marks=pytest.mark.slow)]
+)
 def test_a_comparison_continues_without_repeating_a_finished_run(network, fault):
     network.laptop.write(
         {"train.py": SCRIPT.replace("step > 5 and", "windlass.world_size() == 3 and step > 5 and")}
@@ -203,6 +205,11 @@ def test_a_comparison_continues_without_repeating_a_finished_run(network, fault)
     if fault in VMS:
         network.vms[VMS.index(fault)].crash()
         assert f"lost the connection to {fault}" in process.finish(4).stderr
+    elif fault == "offline":
+        network.laptop.administer("ip link set vm2 nomaster")
+        assert "vm2" in process.finish(4).stderr.partition("error:")[2]
+        until(lambda: not any("train.py" in line for line in network.vms[2].processes().values()), 150)
+        network.laptop.administer("ip link set vm2 master lan")
     else:
         os.killpg(process.pid, signal.SIGINT if fault == "Ctrl-C" else signal.SIGKILL)
     network.assert_nothing_is_left()
