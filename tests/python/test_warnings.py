@@ -91,11 +91,11 @@ TORCH_CASES = {
     ),
     "RMSE": ("loss_of = lambda x: model(x).square().mean().sqrt()\ntrain(join())", "", "such as an RMSE"),
     "contrastive": ("loss_of = lambda x: (model(x) @ model(-x).T).mean()\ntrain(join())", "", "contrastive"),
-    "pairs by broadcasting": (
-        "loss_of = lambda x: torch.cosine_similarity(model(x)[:, None], model(-x)[None], -1).mean()\n"
-        "train(join())",
+    "RMSE in later epochs": (
+        "train(batches := join())\nloss_of = lambda x: model(x).square().mean().sqrt()\n"
+        "for _ in range(8): train(batches)",
         "",
-        "contrastive",
+        "such as an RMSE",
     ),
     "averaged by hand": (
         "loss_of = lambda x: model(x).sum() / len(x) + model[1].weight.abs().sum()\ntrain(join())",
@@ -151,6 +151,33 @@ def check(errors, warning):
 def test_pytorch(workspace, case):
     body, flags, warning = TORCH_CASES[case]
     check(workspace.train(TORCH.format(body=body), f"--workers 2 --servers 1 {flags}").stderr, warning)
+
+
+@requires("torch")
+@pytest.mark.parametrize(
+    ("loss", "relates"),
+    [
+        ("y.sum(1).topk(2).values.mean()", True),
+        ("y[:, 0].logcumsumexp(0).mean()", True),
+        ("(y[:, :1] - y[None, :, 0]).relu().mean()", True),
+        ("y.sum() / (y.square().sum() + 1)", True),
+        ("y.std()", True),
+        ("torch.cdist(y, y).mean()", True),
+        ("torch.cosine_similarity(y[:, None], y[None], -1).mean()", True),
+        ("y.topk(2).values.mean() + y.log_softmax(-1).std(1).mean()", False),
+        ("(y.sum(1) / y.square().sum(1)).mean()", False),
+        ("(y @ torch.nn.functional.normalize(layer.weight).T).mean() + layer.weight.std()", False),
+        ("y.mean() / layer.bias[0].exp()", False),
+    ],
+)
+def test_losses_that_relate_examples_are_recognized(loss, relates):
+    import torch
+
+    from windlass.torch._exchange._loss import _relates_examples
+
+    layer = torch.nn.Linear(4, 4)
+    value = eval(loss, {"torch": torch, "layer": layer, "y": layer(torch.randn(4, 4))})
+    assert _relates_examples(value.grad_fn, examples=4) == relates
 
 
 @requires("torch")
@@ -226,6 +253,8 @@ scale.adapt(x)
 model = keras.Sequential([keras.Input((3,)), scale, keras.layers.Dense(3)])
 model.compile("sgd", keras.losses.MeanSquaredError(reduction="sum"))
 model.fit(x, y, batch_size=10, validation_split=0.2, verbose=0, callbacks=[windlass.keras.Share()])
+model.compile("sgd", lambda y, found: keras.ops.sqrt(keras.ops.mean((y - found) ** 2)))
+model.fit(x, y, batch_size=10, verbose=0, callbacks=[windlass.keras.Share()])
 """
 
 
@@ -237,7 +266,8 @@ def test_keras(workspace):
         "adapted a Normalization layer to different data" in errors
         and "not a mean over the examples" in errors
     )
-    assert "validation_split holds out" in errors
+    assert "validation_split holds out" in errors and "as with an RMSE" in errors
+    assert "only if the loss is a mean of per-example losses" in errors
 
 
 @pytest.mark.parametrize(

@@ -123,6 +123,11 @@ fn describe_strategy(plan: &Plan) -> Option<String> {
     }
     let is_sync = matches!(plan.mode, Mode::Sync { .. }) && plan.training.interval.is_none();
     let description = match (share, is_sync) {
+        // No framework reveals every loss for which averaging is not exact.
+        (Share::Average, _) if plan.cluster.workers > 1 => {
+            "workers average their gradients, and each runs the script's optimizer; as under DDP, this matches one \
+             process only if the loss is a mean of per-example losses"
+        }
         (Share::Average, _) => "workers average their gradients, and each runs the script's optimizer",
         (Share::Updates, false) => {
             "workers run the script's optimizer and push the change in their parameters"

@@ -142,12 +142,6 @@ class Training:
         exchange.loss, weight = loss, 0 if self._is_behind or self._is_filler else max(examples, 1)
         if exchange.calls:
             self.check_parameters()
-            if strategy.launcher.size > 1 and strategy.launcher.rank == 0:
-                # JAX hands over only the gradients, so the loss cannot be inspected.
-                note(
-                    "gradients are averaged by examples=, which matches the joined batch if the loss is a "
-                    "mean over that many independent terms"
-                )
         else:
             names = [name for name, kind in replica.kinds().items() if kind is Kind.PARAMETER]
             updates = [np.asarray(array - self._base[name]) for name, array in replica.read(names).items()]

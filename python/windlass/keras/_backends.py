@@ -24,8 +24,7 @@ def averaging(model: Any, optimizers: Sequence[Any]) -> Iterator[None]:
     if not has_default_step(model):
         note(
             "gradients are averaged when they reach the optimizer, so any clipping that the custom "
-            "train_step does before that applies to each worker's own gradients, and the result matches the "
-            "joined batch only if its loss is a mean over the examples"
+            "train_step does before that applies to each worker's own gradients"
         )
     with contextlib.ExitStack() as stack:
         for optimizer in optimizers:

@@ -18,6 +18,7 @@ from .._state._replica import Kind
 from .._strategies import Average, choose
 from . import _backends, _callbacks, _data, _internals, _metrics, _preprocessing, _validation
 from ._internals import replaced
+from ._loss import check_loss
 from ._replica import KerasReplica
 
 Evaluate = Callable[[Any], Any] | None
@@ -54,14 +55,6 @@ def warn_about_unshared_fits() -> None:
         on_train_begin(callbacks, logs)
 
     keras.callbacks.CallbackList.on_train_begin = check_and_begin
-
-
-def _is_normalized_per_batch(model: Any) -> bool:
-    """Whether the loss is a sum, or is divided by the sum of the sample weights or of a mask."""
-    reductions = {getattr(loss, "reduction", None) for loss in keras.tree.flatten(model.loss)}
-    outputs = getattr(model, "outputs", None) or ()
-    is_masked = any(getattr(output, "_keras_mask", None) is not None for output in outputs)
-    return is_masked or not reductions.isdisjoint(["sum", "mean_with_sample_weight"])
 
 
 class _Last(keras.callbacks.Callback):  # type: ignore[misc]
@@ -154,12 +147,8 @@ class _Fit:
                 "statistics of worker 0",
                 hint="call adapt() on the whole dataset, before windlass.shard()",
             )
-        if strategy.averages and link.size > 1 and _is_normalized_per_batch(model):
-            warn(
-                "the loss is not a mean over the examples, so each worker normalizes it by its own batch, "
-                "and the gradient differs from that of the joined batch",
-                hint='use reduction="sum_over_batch_size", and pass any mask as sample weights',
-            )
+        if strategy.averages and link.size > 1:
+            check_loss(model)
         if fit["validation_split"] and link.size > 1 and _partition.training_shard()[0]:
             warn(
                 "validation_split holds out the end of each worker's partition, so the model trains on some "

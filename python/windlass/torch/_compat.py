@@ -86,6 +86,14 @@ def output_shape(node: Any, output: int = 0) -> tuple[int, ...]:
         return ()
 
 
+def dimensions_of(node: Any, ndim: int) -> list[int]:
+    """Returns the dimensions along which an autograd node's operation worked."""
+    saved = getattr(node, "_saved_dim", None)
+    dimensions = [saved] if isinstance(saved, int) else saved or range(ndim)
+    # Negative ones are stored as unsigned integers.
+    return [(dimension + ndim) % 2**64 % ndim for dimension in dimensions]
+
+
 def averaged_elements(node: Any) -> int | None:
     """Returns the number of elements, if an autograd node is a `mean()` or a loss function that takes one."""
     if node.name() == "MeanBackward0":

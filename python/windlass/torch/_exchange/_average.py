@@ -16,7 +16,7 @@ from .._model._replica import TorchReplica
 from .._steps import Closure
 from ._early import EarlySending, gradient_state, has_changed
 from ._in_place import Exchange
-from ._loss import CHECKED_STEPS, LossCheck
+from ._loss import LossCheck, is_check_due
 from ._training import Training
 
 
@@ -72,7 +72,7 @@ class AverageTraining(Training):
         super().on_batch(loader, batch)
 
     def backward(self, run_backward: Callable[[], None], roots: Any, loss: float | None) -> None:
-        if self.strategy.progress.steps < CHECKED_STEPS and self.strategy.launcher.size > 1:
+        if is_check_due(self.strategy.progress.steps) and self.strategy.launcher.size > 1:
             self._check_loss(roots)
         self._check_batches_are_known()
         self.strategy.prepare()
