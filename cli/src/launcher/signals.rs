@@ -6,7 +6,10 @@ use windlass_process::EndRequests;
 use crate::error::{OrExit, Outcome, interrupted};
 
 /// The signals that ask the program to stop.
-pub(crate) struct Interrupts(EndRequests);
+pub(crate) struct Interrupts {
+    requests: EndRequests,
+    has_arrived: bool,
+}
 
 impl Interrupts {
     /// Takes over the signals, so that they no longer terminate the program.
@@ -14,12 +17,19 @@ impl Interrupts {
     /// # Errors
     /// If the handlers cannot be installed.
     pub(crate) fn listen() -> Outcome<Self> {
-        Ok(Self(EndRequests::listen().or_fail(Exit::System, "could not listen for Ctrl-C")?))
+        let requests = EndRequests::listen().or_fail(Exit::System, "could not listen for Ctrl-C")?;
+        Ok(Self { requests, has_arrived: false })
     }
 
     /// Waits for the next signal. Cancel safe.
     pub(crate) async fn next(&mut self) {
-        self.0.next().await;
+        self.requests.next().await;
+        self.has_arrived = true;
+    }
+
+    /// Fails if any earlier wait has received a signal.
+    pub(crate) fn check(&self) -> Outcome<()> {
+        if self.has_arrived { Err(interrupted()) } else { Ok(()) }
     }
 
     /// Waits for `work`.

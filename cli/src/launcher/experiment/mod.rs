@@ -89,6 +89,8 @@ impl Experiment {
                 None => RunStatus::Failed { reason: failure.message() },
             },
         };
+        // A run that is already shutting down takes a signal only as a request to hurry.
+        interrupts.check()?;
         if let Some(cluster) = &self.cluster {
             // Some modes complete without a lost host, and such a run must not be reused.
             interrupts.race(cluster.end_run()).await?;
