@@ -9,14 +9,13 @@ Requires Linux, root, iproute2 and PyTorch.
 
 import argparse
 import json
-import os
 import re
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import networks
@@ -50,13 +49,17 @@ class System:
     way: str = "average"
     flags: str = ""
     server_nodes: int = 0
+    # The virtual environment of another installation.
+    environment: Path | None = None
 
     def arguments(self) -> list[str]:
         """The flags of the launcher."""
         return self.flags.split() + (["--server-nodes", str(self.server_nodes)] if self.server_nodes else [])
 
     def __str__(self) -> str:
-        return " ".join([self.way, *self.arguments()])
+        return " ".join([self.way, *self.arguments()]) + (
+            f" in {self.environment}" if self.environment else ""
+        )
 
 
 DDP, AVERAGE, GRADIENTS = System("ddp"), System(), System("gradients")
@@ -70,7 +73,7 @@ class Case:
 
     millions: int
     network: Network
-    systems: list[System] = field(default_factory=lambda: [DDP, AVERAGE, GRADIENTS])
+    systems: list[System] = field(default_factory=lambda: [DDP, AVERAGE])
     workers: int = 2
     steps: int = 8
     tcp: str = "bbr"
@@ -87,7 +90,13 @@ def _shared_link(mbit: int) -> Case:
 
 CASES = {
     "one-node": Case(25, Network(1)),
-    "two-nodes": Case(25, Network(2), [DDP, AVERAGE, GRADIENTS, System(flags=BF16)]),
+    "six-nodes": Case(2, Network(6, 60, burst_kib=128), workers=6, steps=5, tcp="cubic"),
+    "three-per-node": Case(2, Network(2, 60, burst_kib=128), workers=6, steps=5, tcp="cubic"),
+    "gigabit": Case(25, Network(2, 1000, burst_kib=128), tcp="cubic"),
+    "two-nodes": Case(25, Network(2)),
+    "four-workers": Case(25, Network(1), workers=4),
+    "gradients": Case(25, Network(1), [DDP, GRADIENTS]),
+    "two-nodes-other": Case(25, Network(2), [DDP, GRADIENTS, System(flags=BF16)]),
     "124M": Case(124, Network(1), steps=3),
     "250M": Case(250, Network(1), steps=3),
     "long-link": _long_link(0),
@@ -99,7 +108,7 @@ CASES = {
     "server-nodes": Case(
         8,
         Network(8, 100),
-        [DDP, System(flags="--servers 4"), System(server_nodes=4), System(flags=INT8, server_nodes=4)],
+        [DDP, AVERAGE, System(server_nodes=4), System(flags=INT8, server_nodes=4)],
         workers=4,
         steps=3,
         tcp="cubic",
@@ -109,35 +118,40 @@ CASES = {
 
 def commands(case: Case, system: System) -> list[list[str]]:
     """The commands of one training run."""
-    script = ["--", sys.executable, str(SCRIPT), system.way, str(case.millions), str(case.steps)]
+    python, windlass = sys.executable, "windlass"
+    if system.environment:
+        python, windlass = (str(system.environment / "bin" / name) for name in ("python", "windlass"))
+    script = ["--", python, str(SCRIPT), system.way, str(case.millions), str(case.steps)]
     flags = ["--workers", str(case.workers), *system.arguments()]
     if case.network.nodes == 1 and system == DDP:
         torchrun = ["-m", "torch.distributed.run", "--nproc-per-node", str(case.workers)]
         return [[*networks.on_node(0), sys.executable, *torchrun, *script[2:]]]
     if case.network.nodes == 1:
-        return [[*networks.on_node(0), "windlass", "train", *flags, *script]]
+        return [[*networks.on_node(0), windlass, "train", *flags, *script]]
     result = []
     for rank in range(case.workers + system.server_nodes):
-        node = rank % case.network.nodes
+        node = rank // max(case.workers // case.network.nodes, 1)
         if system == DDP:
             master = [f"MASTER_ADDR={networks.address(0)}", "MASTER_PORT=29500", "GLOO_SOCKET_IFNAME=eth0"]
             command = [f"RANK={rank}", f"WORLD_SIZE={case.workers}", *master, *script[1:]]
         else:
-            join = ["windlass", "join", "run", "--host", networks.address(node), "--connect-timeout", "2min"]
+            join = [windlass, "join", "run", "--host", networks.address(node), "--connect-timeout", "2min"]
             command = [f"WINDLASS_RANK={rank}", *join, *flags, *script]
         result.append([*networks.on_node(node), "env", *command])
     return result
 
 
 def resident_gigabytes() -> float:
-    """The resident memory of all other processes in this PID namespace."""
-    pages = 0
-    for file in Path("/proc").glob("[0-9]*/statm"):
+    """The resident memory of all other processes in this PID namespace, with shared memory counted once."""
+    kibibytes = 0.0
+    for file in Path("/proc").glob("[0-9]*/status"):
         try:
-            pages += int(file.read_text().split()[1]) if file.parent.name != "1" else 0
+            sizes = re.findall(r"Rss(\w+):\s+(\d+)", file.read_text()) if file.parent.name != "1" else []
         except OSError:
             continue  # The process has exited.
-    return pages * os.sysconf("SC_PAGE_SIZE") / 1e9
+        # Each window is mapped by two processes.
+        kibibytes += sum(int(size) / (2 if kind == "Shmem" else 1) for kind, size in sizes)
+    return kibibytes * 1024 / 1e9
 
 
 def train(case: Case, system: System, directory: Path) -> dict[str, float]:
@@ -191,12 +205,27 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("cases", nargs="*", metavar="CASE", help=f"any of {', '.join(CASES)} (default: all)")
     parser.add_argument("--repeats", type=int, default=5, help="runs of each system (default: 5)")
+    parser.add_argument(
+        "--against",
+        type=Path,
+        action="append",
+        default=[],
+        metavar="VENV",
+        help="also run the Windlass in this virtual environment",
+    )
     arguments = parser.parse_args()
     if unknown := set(arguments.cases) - set(CASES):
         parser.error(f"unknown case {min(unknown)}")
     networks.isolate()
     for name in arguments.cases or CASES:
         case = CASES[name]
+        others = [
+            replace(system, environment=path.absolute())
+            for path in arguments.against
+            for system in case.systems
+            if system != DDP
+        ]
+        case = replace(case, systems=case.systems + others)
         repeats = [[measure(case, system) for system in case.systems] for _ in range(arguments.repeats)]
         for index, system in enumerate(case.systems):
             runs = [repeat[index] for repeat in repeats]

@@ -33,6 +33,7 @@ pub fn plan(model: &str, workers: u32, pushes: u64) -> anyhow::Result<Plan> {
         format: FORMAT,
         aggregation: Default::default(),
         study: None,
+        topology: Default::default(),
         name: "benchmark".into(),
         seed: 1,
         mode: Mode::Async { scaling: StalenessScaling::None, compensation: None, in_flight: 1 },

@@ -1,5 +1,6 @@
 //! Holds opaque bytes in memory that can also be read as floats.
 
+use std::collections::TryReserveError;
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
@@ -25,14 +26,10 @@ impl Blob {
 
     /// A copy of these pieces, concatenated.
     pub fn concat(pieces: &[&[u8]]) -> Self {
-        let len = pieces.iter().map(|piece| piece.len()).sum::<usize>();
-        Self::filled(len, |bytes| {
-            let mut start = 0;
-            for piece in pieces {
-                bytes[start..start + piece.len()].copy_from_slice(piece);
-                start += piece.len();
-            }
-        })
+        let mut builder = BlobBuilder::default();
+        builder.words.reserve_exact(pieces.iter().map(|piece| piece.len()).sum::<usize>().div_ceil(4));
+        pieces.iter().for_each(|piece| builder.append(piece));
+        builder.finish()
     }
 
     /// The `len` bytes that `fill` writes.
@@ -45,6 +42,42 @@ impl Blob {
     /// The bytes as floats, the last one padded with zeros.
     pub fn words(&self) -> &Arc<Vec<f32>> {
         &self.words
+    }
+}
+
+/// Builds a [`Blob`] from pieces of any length, without clearing its memory first.
+#[derive(Debug, Default)]
+pub struct BlobBuilder {
+    words: Vec<f32>,
+    len: usize,
+}
+
+impl BlobBuilder {
+    /// Reserves this many bytes. They take no physical memory until they are written.
+    ///
+    /// # Errors
+    /// If the allocation fails.
+    pub fn with_capacity(bytes: usize) -> Result<Self, TryReserveError> {
+        let mut words = Vec::new();
+        words.try_reserve_exact(bytes.div_ceil(4)).map(|()| Self { words, len: 0 })
+    }
+
+    /// Copies these bytes to the end.
+    pub fn append(&mut self, bytes: &[u8]) {
+        let padding: &mut [u8] = &mut cast_slice_mut(&mut self.words)[self.len..];
+        let (front, rest) = bytes.split_at(padding.len().min(bytes.len()));
+        padding[..front.len()].copy_from_slice(front);
+        let (words, tail) = rest.as_chunks();
+        self.words.extend(words.iter().map(|word| f32::from_ne_bytes(*word)));
+        if !tail.is_empty() {
+            self.words.push(f32::from_ne_bytes(std::array::from_fn(|at| tail.get(at).copied().unwrap_or(0))));
+        }
+        self.len += bytes.len();
+    }
+
+    /// The bytes so far.
+    pub fn finish(self) -> Blob {
+        Blob::from_words(self.words, self.len)
     }
 }
 

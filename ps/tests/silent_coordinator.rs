@@ -28,6 +28,7 @@ fn plan() -> Plan {
         format: FORMAT,
         aggregation: Default::default(),
         study: None,
+        topology: Default::default(),
         name: "scripted".into(),
         seed: 1,
         mode: Mode::Async { scaling: StalenessScaling::None, compensation: None, in_flight: 1 },

@@ -8,8 +8,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from workspace import TIMEOUT, until
+from workspace import TIMEOUT, can_create_namespaces, until
 
+HAS_TOOLS = can_create_namespaces() and all(map(shutil.which, ["sshd", "nft", "setpriv"]))
 VMS = ["vm0", "vm1", "vm2"]
 ADDRESSES = {"laptop": "10.79.0.1"} | {name: f"10.79.0.1{n}" for n, name in enumerate(VMS)}
 PROGRAMS = Path(shutil.which("windlass")).parent
@@ -61,6 +62,13 @@ class Machine:
         ]
         own = {"HOME": "/run/home", "TMPDIR": "/run/tmp", "SSH_AUTH_SOCK": None, "XDG_CACHE_HOME": None}
         return self.workspace.start(*self._enter, *user, *command, env=own | (env or {}))
+
+    def start_as_root(self, *command, env=None):
+        """Starts a command in the workspace, which all machines share."""
+        return self.workspace.start(*self._enter, "env", "-C", self.workspace.path, *command, env=env)
+
+    def bytes_sent(self):
+        return int(Path(f"/proc/{self.holder.pid}/net/dev").read_text().partition("eth0:")[2].split()[8])
 
     def write(self, files):
         for name, text in files.items():

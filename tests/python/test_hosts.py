@@ -9,11 +9,10 @@ import signal
 
 import numpy as np
 import pytest
-from machines import SETUP, VMS, Network
+from machines import HAS_TOOLS, SETUP, VMS, Network
 from safetensors.numpy import load_file
-from workspace import can_create_namespaces, until
+from workspace import until
 
-HAS_TOOLS = can_create_namespaces() and all(map(shutil.which, ["sshd", "nft", "setpriv"]))
 pytestmark = [pytest.mark.ci, pytest.mark.skipif(not HAS_TOOLS, reason="needs root, sshd and nftables")]
 
 MODEL = "--model softmax --epochs 0.2"

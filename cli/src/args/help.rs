@@ -171,7 +171,7 @@ fn adapt(command: &str, flag: Arg) -> Arg {
         ("join", "join_timeout" | "connect_timeout") => flag.default_value("10min"),
         ("join", "rejoin_timeout") => flag.default_value("5min"),
         ("join", "workers") => described(flag, "Number of ranks [default: from srun or mpirun]"),
-        ("join", "servers") => described(flag, "Number of ranks that also host a server [default: up to 2]"),
+        ("join", "servers") => described(flag, "Number of ranks that also host a server [default: one per node]"),
         ("join" | "flower", "hosts" | "hostfile" | "remote_setup" | "remote_dir" | "env") => flag.hide(true),
         ("join", "resume" | "run_dir" | "name") => flag.hide(true),
         ("serve", "mode") => described(flag.default_value("fedavg"), "fedavg or fedbuff [default: fedavg]"),

@@ -107,7 +107,8 @@ pub(crate) struct ClusterFlags {
     pub(crate) workers: u32,
     /// Number of parameter servers [default: 2]
     ///
-    /// A model that is too small to split gets one server by default.
+    /// With --hosts or under a scheduler, the default is one server per node. A model that is too small to split gets
+    /// fewer.
     #[arg(long, value_name = "N")]
     pub(crate) servers: Option<u32>,
     /// Shards per server, each with its own thread [default: 1 to 8]
@@ -120,6 +121,11 @@ pub(crate) struct ClusterFlags {
     /// Standby copies of each shard on another server, for failover without losing steps: 0 or 1
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=1))]
     pub(crate) replicas: u32,
+    /// Use QUIC instead of shared memory within a node; the result is the same
+    ///
+    /// Emulated links, and comparisons on one machine, always use QUIC.
+    #[arg(long)]
+    pub(crate) no_shared_memory: bool,
     /// Threads per worker for computing a gradient
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub(crate) compute_threads: u32,

@@ -10,9 +10,9 @@ use windlass_transport::CongestionControl;
 use super::{hosted, train};
 use crate::args::{Given, JoinFlags};
 use crate::config::RunConfig;
-use crate::error::{Failure, OrExit, Outcome};
+use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::evaluation::dataset::is_built_in;
-use crate::launcher::rendezvous::{Node, Rank, Rendezvous, notices, shared};
+use crate::launcher::rendezvous::{Node, Rank, Rendezvous, notices, registration, shared};
 use crate::launcher::signals::Interrupts;
 use crate::launcher::{self, LaunchOptions, Start, identities};
 use crate::run_dir::aborted_start;
@@ -38,7 +38,7 @@ pub(super) async fn run(flags: &JoinFlags, given: Given, started: SystemTime) ->
     let server_nodes = config.server_nodes();
     let (workers, workers_max) = (config.specified_workers(), config.specified_workers_max());
     let rank = Rank::find(|name| std::env::var(name).ok(), workers, workers_max, server_nodes)?;
-    let config = config.with_ranks(rank.size)?;
+    let mut config = config.with_ranks(rank.size)?;
     let rendezvous = Rendezvous::new(flags.coordinator.as_deref(), &flags.identity, flags.host.as_deref())?;
     let congestion_control =
         flags.congestion_control.map_or_else(CongestionControl::from_environment, Ok).or_exit(Exit::Usage)?;
@@ -62,6 +62,10 @@ pub(super) async fn run(flags: &JoinFlags, given: Given, started: SystemTime) ->
             "{run} is complete\nTo join a new run of this name, remove that directory on every node.\n"
         ));
     }
+    config.nodes = tokio::select! {
+        nodes = registration::register(&config, run, &node) => nodes?,
+        () = interrupts.next() => return Err(interrupted()),
+    };
     let options =
         LaunchOptions { node: Some(node.clone()), ..LaunchOptions::from_flags(&flags.train, started) };
     if node.rank.rank > 0 {
@@ -79,6 +83,7 @@ pub(super) async fn run(flags: &JoinFlags, given: Given, started: SystemTime) ->
     let training = train::launch(&config, start, options, flags.train.dashboard, &mut interrupts);
     let Err(failure) = notices::show_during(&node, &config, run, training).await else {
         identities::unshare(run);
+        registration::clear(run);
         return Ok(());
     };
     let failure = shared::mark_if_permanent(failure, run);

@@ -36,7 +36,7 @@ pub(super) async fn run(
         Some(directory) => Start::Resume(directory.clone()),
         None => Start::New { name: flags.source.name.clone(), directory: flags.run_dir.clone() },
     };
-    config.slots = cluster.iter().flat_map(|cluster| cluster.slots()).collect();
+    config.nodes = cluster.iter().flat_map(|cluster| cluster.nodes()).collect();
     let config = config.with_init_from(flags.init_from.clone());
     let options = LaunchOptions { cluster, ..LaunchOptions::from_flags(flags, started) };
     launch(&config, start, options, flags.dashboard, &mut Interrupts::listen()?).await

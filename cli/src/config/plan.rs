@@ -137,6 +137,7 @@ impl RunConfig {
             seed: flags.seed,
             aggregation: federated::aggregation(self),
             study: None,
+            topology: self.topology(),
             mode,
             cluster: self.cluster(self.servers_for(&model.variables)),
             clients: federated::clients(self, script),

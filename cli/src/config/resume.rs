@@ -172,6 +172,7 @@ impl RunConfig {
         set(has("rejoin-timeout"), &mut cluster.rejoin_deadline_s, flags.rejoin_timeout);
         set(has("lease"), &mut cluster.lease_s, flags.lease);
         set(has("stall-timeout"), &mut cluster.stall_deadline_s, flags.stall_timeout);
+        set(has("no-shared-memory"), &mut plan.topology.shared_memory, false);
         set(has("no-overlap"), &mut plan.training.overlap, false);
         set(has("checkpoint-every"), &mut plan.checkpoints.every, self.checkpoints.every);
         set(has("checkpoint-every"), &mut plan.checkpoints.adaptive, false);
@@ -198,6 +199,9 @@ impl RunConfig {
             return Err(impossible(format!("each of the run's {before} workers is one federated client")));
         }
         plan.cluster.workers = workers;
+        if !plan.topology.nodes.is_empty() {
+            plan.topology.nodes = self.nodes_of(workers);
+        }
         match plan.cluster.membership {
             Membership::Elastic { workers_max } if is_one_each && workers_max == before => {
                 plan.cluster.membership = Membership::Elastic { workers_max: workers };

@@ -106,6 +106,7 @@ pub(super) const RULES: &[Rule] = &[
     rule("servers",            All,             ANY,       Changes),
     rule("shards-per-server",  All,             ANY,       Changes),
     rule("replicas",           All,             ANY,       Changes),
+    rule("no-shared-memory",   All,             ANY,       Changes),
     rule("compute-threads",    NoScript,        ANY,       Keeps(|c, p| c.settings.cluster.compute_threads == p.training.compute_threads)).not_for_ratings(),
     rule("membership",         All,             ANY,       Keeps(|c, p| p.is_process_group() && is_left_to_script(c, "membership") || (c.settings.cluster.membership == MembershipFlag::Fixed) == (p.cluster.membership == Membership::Fixed))),
     rule("workers-max",        All,             ANY,       Keeps(|c, p| c.settings.cluster.workers_max.is_none_or(|workers_max| p.cluster.membership == Membership::Elastic { workers_max }))),

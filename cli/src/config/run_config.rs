@@ -103,8 +103,8 @@ pub(crate) struct RunConfig {
     pub(crate) client_updates: Option<u64>,
     /// In a comparison, the learning rate in the script's command, and that command with its placeholder.
     pub(crate) script_lr: Option<(f64, Vec<String>)>,
-    /// The slots of each host of `--hosts`.
-    pub(crate) slots: Vec<u32>,
+    /// The node of each slot of `--hosts`, or of each rank under a scheduler. It is empty if they are unknown.
+    pub(crate) nodes: Vec<u32>,
 }
 
 impl RunConfig {
@@ -176,7 +176,7 @@ impl RunConfig {
             budget: None,
             client_updates: None,
             script_lr: None,
-            slots: Vec::new(),
+            nodes: Vec::new(),
         }
     }
 

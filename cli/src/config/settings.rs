@@ -4,16 +4,18 @@ use windlass_common::exit::Exit;
 use windlass_common::layout::{Layout, Variable};
 use windlass_common::optimizer::Optimizer;
 use windlass_common::placement::{BUCKET_SHARD_MIN, Placement, SHARDS_MAX};
-use windlass_common::plan::{Decimal, POLYNOMIAL_EXPONENT, Plan, Schema, StalenessScaling};
+use windlass_common::plan::{
+    Decimal, POLYNOMIAL_EXPONENT, Partition, Plan, SERVERS_MAX, Schema, StalenessScaling, Topology,
+};
 
 use super::recommender;
 use super::run_config::RunConfig;
-use crate::args::{DecimalFlag, LearningRate, MissingFlag, OrInf};
+use crate::args::{DecimalFlag, LearningRate, MembershipFlag, MissingFlag, OrInf};
 use crate::error::{Failure, OrExit, Outcome};
 
 /// The default batch size of a worker.
 pub(super) const BATCH_SIZE: u32 = 64;
-/// The default number of servers.
+/// The default number of servers, unless the nodes are known.
 const SERVERS: u32 = 2;
 /// The default number of buckets of a large model. Only the first bucket's push and the last one's reply have a link to
 /// themselves, so an exchange takes 9/8 of the time for one direction.
@@ -86,16 +88,17 @@ impl RunConfig {
         }
     }
 
-    /// The number of servers for a model. By default, a model that is too small to split gets one.
+    /// The number of servers for a model. By default, a model that is too small to split gets fewer.
     pub(crate) fn servers_for(&self, variables: &[Variable]) -> u32 {
-        let cluster = &self.settings.cluster;
-        let default = self.default_servers();
-        let shards = default.saturating_mul(cluster.shards_per_server.unwrap_or(1));
-        let can_split =
-            || Layout::new(variables.to_vec()).is_ok_and(|layout| Placement::new(&layout, shards).is_ok());
-        self.specified_servers().unwrap_or_else(|| {
-            if cluster.replicas > 0 || self.recommender().is_some() || can_split() { default } else { 1 }
-        })
+        let (cluster, default) = (&self.settings.cluster, self.default_servers());
+        let layout = Layout::new(variables.to_vec());
+        let can_split = |servers: &u32| {
+            let shards = servers.saturating_mul(cluster.shards_per_server.unwrap_or(1));
+            self.recommender().is_some()
+                || layout.as_ref().is_ok_and(|layout| Placement::new(layout, shards).is_ok())
+        };
+        let least = default.min(1 + cluster.replicas);
+        self.specified_servers().unwrap_or_else(|| (least..=default).rev().find(can_split).unwrap_or(least))
     }
 
     /// The number of servers of a new run, unless its model turns out to be too small for them.
@@ -103,13 +106,36 @@ impl RunConfig {
         self.specified_servers().unwrap_or(self.default_servers())
     }
 
-    /// By default, only nodes with a worker have a server.
+    /// One server for each node with a worker, if the nodes are known. A node with a server cannot leave, so elastic runs
+    /// have no more than usual.
     fn default_servers(&self) -> u32 {
-        let holds_workers =
-            |hosts: &usize| self.slots[..*hosts].iter().sum::<u32>() >= self.settings.cluster.workers;
-        let hosts =
-            (1..=self.slots.len()).find(holds_workers).filter(|_| self.settings.cluster.replicas == 0);
-        SERVERS.min(self.ranks.or(hosts.map(|hosts| hosts as u32)).unwrap_or(SERVERS))
+        let cluster = &self.settings.cluster;
+        let most = if cluster.membership == MembershipFlag::Fixed { SERVERS_MAX } else { SERVERS };
+        let servers = self.topology().node_count().unwrap_or(SERVERS).clamp(1 + cluster.replicas, most);
+        servers.min(self.ranks.unwrap_or(u32::MAX))
+    }
+
+    pub(super) fn topology(&self) -> Topology {
+        // Shared memory would hide the cost of traffic from a comparison that stands for a cluster.
+        let emulates_cluster = self.is_compared && self.nodes.is_empty();
+        Topology {
+            shared_memory: !self.settings.cluster.no_shared_memory && !emulates_cluster,
+            nodes: self.nodes_of(self.settings.cluster.workers),
+        }
+    }
+
+    /// The nodes of this many workers, or nothing if they are unknown.
+    pub(super) fn nodes_of(&self, workers: u32) -> Vec<u32> {
+        self.nodes.get(..workers as usize).unwrap_or_default().to_vec()
+    }
+
+    /// Whether a new run under `windlass join` depends on which ranks share a node. A federation may start without some.
+    pub(crate) fn is_placed_by_node(&self) -> bool {
+        self.settings.cluster.membership == MembershipFlag::Fixed
+            && !(self.settings.federated.partition == Partition::Own
+                && self.settings.mode.name.is_federated())
+            && self.stored_plan.is_none()
+            && self.server_nodes() == 0
     }
 }
 

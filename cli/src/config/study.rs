@@ -122,6 +122,7 @@ fn make_study(plan: &mut Plan) -> Outcome<()> {
         .with_hint("have each site fill in its missing values"));
     }
     plan.study.get_or_insert_default();
+    plan.topology = Default::default();
     let cluster = &mut plan.cluster;
     (cluster.servers, cluster.dedicated, cluster.replicas) = (1, false, 0);
     cluster.membership = Membership::Elastic { workers_max: SITES_MAX };

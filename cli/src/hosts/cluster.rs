@@ -97,6 +97,11 @@ impl Cluster {
         self.hosts.iter().map(|host| host.slots).collect()
     }
 
+    /// The index of each slot's host.
+    pub(crate) fn nodes(&self) -> Vec<u32> {
+        (0..).zip(self.slots()).flat_map(|(host, slots)| std::iter::repeat_n(host, slots as usize)).collect()
+    }
+
     /// The name and the hardware of each host.
     pub(crate) fn hardware(&self) -> impl Iterator<Item = (&str, &Hardware)> {
         self.hosts.iter().map(|host| (host.name.as_str(), &host.info.hardware))

@@ -120,7 +120,7 @@ async fn set_up(
             plan.cluster.servers = config.servers_for(&workers.declare(interrupts).await?.spec.variables);
         }
     }
-    let mut spec = node.spec(directory, plan.cluster.servers)?;
+    let mut spec = node.spec(directory, plan.cluster.servers, &plan.topology)?;
     let servers = spec.roles.len() as u32 - u32::from(node.worker().is_some());
     // A script's worker is checked once it has declared its model.
     memory_check::check(&plan, None, servers, u32::from(node.worker().is_some() && script.is_none()))?;

@@ -50,6 +50,7 @@ pub(crate) fn of_run(plan: &Plan, summary: &Summary) -> Vec<Setting> {
         mode,
         aggregation,
         study,
+        topology,
         cluster,
         clients,
         heterogeneity,
@@ -94,7 +95,11 @@ pub(crate) fn of_run(plan: &Plan, summary: &Summary) -> Vec<Setting> {
     list.of(SettingKind::Model).model(model, summary);
     list.of(SettingKind::Data).data(plan, data, clients);
     list.of(SettingKind::Cluster).cluster(plan, summary);
+    if plan.uses_shared_memory() {
+        list.add("shared memory", "on");
+    }
     list.emulation(heterogeneity);
+    topology.node_count().into_iter().for_each(|nodes| list.of(SettingKind::Derived).add("nodes", nodes));
     list.of(SettingKind::Training).operations(cluster, checkpoints, *log);
     list.settings
 }

@@ -85,19 +85,23 @@ where
     Ok(())
 }
 
-/// As [`weighted_mean`], with positive weights that need not be whole numbers. Whole weights give the same result
-/// there and here. Without contributions the mean is zero.
+/// Scales `sum` by `factor`, adds the scaled terms in order, and divides the result if there is a divisor. The rounding is
+/// that of [`weighted_mean`], but the first contribution's memory holds the result.
 ///
 /// # Panics
-/// If a contribution is shorter than `mean`.
-pub fn mean_by_weight(contributions: &[(&[f32], f64)], mean: &mut [f32]) {
-    match contributions {
-        [] => mean.fill(0.0),
-        [(only, _)] => mean.copy_from_slice(only),
-        _ => {
-            let total: f64 = contributions.iter().map(|(_, weight)| weight).sum();
-            let terms = contributions.iter().map(|&(values, weight)| Term { values, factor: weight as f32 });
-            combine(terms, total as f32, mean);
+/// If a term is shorter than `sum`.
+pub fn accumulate(sum: &mut [f32], factor: f32, terms: &[(&[f32], f32)], divisor: Option<f32>) {
+    for (start, sum) in (0..).step_by(BLOCK).zip(sum.chunks_mut(BLOCK)) {
+        let range = start..start + sum.len();
+        if factor != 1.0 {
+            sum.iter_mut().for_each(|element| *element *= factor);
+        }
+        for (index, &(elements, factor)) in terms.iter().enumerate() {
+            let term = Term { values: &elements[range.clone()], factor };
+            add(sum, &[term], false, divisor.filter(|_| index + 1 == terms.len()));
+        }
+        if let (Some(divisor), []) = (divisor, terms) {
+            sum.iter_mut().for_each(|element| *element /= divisor);
         }
     }
 }

@@ -57,6 +57,7 @@ impl Plan {
         self.check_aggregation()?;
         self.check_replicas()?;
         self.check_process_group()?;
+        self.check_topology()?;
         self.check_share()?;
         if let Mode::Sync { backup } = self.mode
             && backup >= cluster.workers

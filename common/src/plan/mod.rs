@@ -15,6 +15,7 @@ mod schema;
 mod share;
 mod study;
 mod tables;
+mod topology;
 
 use serde::{Deserialize, Serialize};
 
@@ -38,6 +39,7 @@ pub use ratings::{RatingColumns, RatingScale, RatingSchema};
 pub use schema::{Decimal, Scale, Schema};
 pub use share::Share;
 pub use study::{SITES_MAX, Study};
+pub use topology::Topology;
 
 use crate::codec::{Codec, Patch};
 use crate::cohort::ClientAssignment;
@@ -49,7 +51,7 @@ use crate::placement::{Placement, PlacementError};
 use crate::schedule::Schedule;
 
 /// The version of the plan's text.
-pub const FORMAT: u32 = 7;
+pub const FORMAT: u32 = 8;
 /// The oldest version that is read. A plan keeps its version: one without a schema has none, and its data are
 /// read as they were when it was made.
 pub const FORMAT_MIN: u32 = 2;
@@ -102,6 +104,9 @@ pub struct Plan {
     pub study: Option<Study>,
     /// The processes of the run.
     pub cluster: Cluster,
+    /// Which of them share a node.
+    #[serde(default, skip_serializing_if = "Topology::is_default")]
+    pub topology: Topology,
     /// The owners of data.
     pub clients: Clients,
     /// The emulated cluster, if any.
@@ -424,6 +429,11 @@ impl Plan {
         if format < 5 && plan.data.schema.has_encoded_columns() {
             return Err(PlanError::Text(format!(
                 "a boolean or categorical column requires format 5, but the plan has format {format}"
+            )));
+        }
+        if format < 8 && !plan.topology.is_default() {
+            return Err(PlanError::Text(format!(
+                "a topology requires format 8, but the plan has format {format}"
             )));
         }
         let links = &plan.heterogeneity;

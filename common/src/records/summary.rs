@@ -99,6 +99,10 @@ pub struct Summary {
     pub wire_bytes_up: u64,
     /// UDP payload bytes that servers sent.
     pub wire_bytes_down: u64,
+    /// The bytes in both directions that went through shared memory. The wire bytes include them.
+    pub shared_memory_bytes: u64,
+    /// The payload bytes that servers exchanged with each other for the sums of their nodes.
+    pub node_sum_bytes: u64,
     /// Mean staleness of the applied pushes.
     pub staleness_mean: Option<f64>,
     /// The 95th percentile of their staleness.

@@ -7,7 +7,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::rows::RowGradients;
 use crate::codec::{Codec, Patch};
-use crate::ids::{GroupId, ShardId, Stage, Step, WorkerId};
+use crate::ids::{GroupId, Incarnation, ShardId, Stage, Step, WorkerId};
 use crate::kernels::elementwise::{Element, Reduction};
 use crate::plan::{Codecs, WORKERS_MAX};
 
@@ -92,6 +92,20 @@ impl Operation {
         }
     }
 
+    /// The number of elements, if this is an exact f32 sum for all members, which a node can add up first.
+    pub fn summable_elements(&self) -> Option<u64> {
+        match *self {
+            Self::Mean { elements, tensors: None } => Some(elements),
+            Self::Combine {
+                bytes,
+                element: Element::F32,
+                reduction: Reduction::Sum | Reduction::Mean,
+                receivers: None,
+            } => Some(bytes / 4),
+            _ => None,
+        }
+    }
+
     /// Whether this member receives the result.
     pub fn delivers_to(&self, worker: WorkerId) -> bool {
         match self {
@@ -160,6 +174,8 @@ pub struct Chunk {
     pub rows: Vec<RowGradients>,
     /// Only in chunk 0.
     pub work: Option<CallWork>,
+    /// Only in chunk 0: whether the worker can send the later chunks through its node's server.
+    pub can_sum: bool,
     /// The step that the worker is at, for profiles.
     pub step: Step,
     /// The call fails if the shard has waited this many microseconds for other members.
@@ -192,6 +208,11 @@ impl Chunk {
         encoded + u64::from(self.opaque.bytes)
     }
 
+    /// The bytes at the end of the payload that are not summed, if the operation is summable.
+    pub fn note_bytes(&self) -> usize {
+        if let Operation::Combine { .. } = self.call.operation { 0 } else { self.opaque.bytes as usize }
+    }
+
     /// Checks a chunk from this worker against the limits, before its payload is read.
     ///
     /// # Errors
@@ -216,6 +237,8 @@ impl Chunk {
             format!("the weight is {}, but it must be 0 or from 1e-30 to 1e30", self.weight)
         } else if !self.rows.is_empty() && (*operation != Operation::UpdateRows || self.window > 1) {
             "only the single chunk of a row update may have row gradients".to_owned()
+        } else if !self.segments.is_empty() && !matches!(operation, Operation::Mean { .. }) {
+            "only the chunks of a mean may have segments".to_owned()
         } else if self.window > WINDOW_MAX {
             format!("the window has {} chunks, over the limit of {WINDOW_MAX}", self.window)
         } else if self.segments.len() > SEGMENTS_MAX
@@ -237,6 +260,43 @@ impl Chunk {
             return Ok(());
         };
         Err(problem)
+    }
+}
+
+/// One chunk of all workers of a node, in order of rank. The payload holds their weighted sum in f32, unless all weights
+/// are 0, and then their notes.
+#[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
+pub struct NodeSum {
+    pub chunks: Vec<(WorkerId, Incarnation, Chunk)>,
+}
+
+impl NodeSum {
+    /// The length of the sum.
+    pub fn sum_bytes(&self) -> u64 {
+        let summed = self.chunks.iter().map(|(.., chunk)| chunk.payload_bytes() - chunk.note_bytes() as u64);
+        summed.max().unwrap_or(0)
+    }
+
+    /// The length of the payload.
+    pub fn payload_bytes(&self) -> u64 {
+        self.sum_bytes() + self.chunks.iter().map(|(.., chunk)| chunk.note_bytes() as u64).sum::<u64>()
+    }
+
+    /// Checks that the chunks are valid and can be added, before the payload is read.
+    ///
+    /// # Errors
+    /// Describes the first problem.
+    pub fn check(&self, of_plan: Codecs) -> Result<(), String> {
+        self.chunks.iter().try_for_each(|(worker, _, chunk)| chunk.check(*worker, of_plan))?;
+        let (.., first) = self.chunks.first().ok_or("a sum has no chunks")?;
+        let shape =
+            |chunk: &Chunk| (chunk.index, chunk.elements(), chunk.opaque.bytes as usize - chunk.note_bytes());
+        let fits =
+            |chunk: &Chunk| chunk.call == first.call && shape(chunk) == shape(first) && chunk.is_finite;
+        let is_valid = first.call.operation.summable_elements().is_some()
+            && self.chunks.iter().all(|(.., chunk)| fits(chunk))
+            && self.chunks.is_sorted_by(|(a, ..), (b, ..)| a < b);
+        if is_valid { Ok(()) } else { Err("the chunks of a node cannot be added".into()) }
     }
 }
 
@@ -270,6 +330,8 @@ pub struct ChunkResult {
     pub opaque: Vec<(WorkerId, Opaque)>,
     /// Only in chunk 0.
     pub signals: Signals,
+    /// Only in chunk 0: the members that have set [`Chunk::can_sum`].
+    pub can_sum: Vec<WorkerId>,
     /// The steps that an averaging run has counted, including this call. Only in chunk 0 of the world group.
     pub steps: Option<Step>,
     /// Microseconds for which the shard held this worker's chunk.
@@ -304,6 +366,7 @@ mod tests {
                 segments: vec![Segment { elements, bytes: 4 * elements }],
                 opaque: Opaque { bytes: opaque_bytes, total: opaque_bytes.into() },
                 work: None,
+                can_sum: false,
                 step: Step(0),
                 timeout_us: None,
                 rows: Vec::new(),

@@ -5,7 +5,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::collective::{CallId, Chunk, ChunkResult};
+use super::collective::{CallId, Chunk, ChunkResult, NodeSum};
 use super::profile::Profile;
 use super::reject::Reject;
 use super::replica::{LogEntry, Replicas};
@@ -15,8 +15,8 @@ use super::status::{Status, Traffic};
 use crate::codec::Codec;
 use crate::exit::FailureKind;
 use crate::ids::{
-    ClientId, Examples, Incarnation, Lineage, MembershipVersion, RunId, Sequence, ServerId, ShardId, Stage,
-    Step, TableId, Version, WorkerId,
+    ClientId, Examples, GroupId, Incarnation, Lineage, MembershipVersion, RunId, Sequence, ServerId, ShardId,
+    Stage, Step, TableId, Version, WorkerId,
 };
 use crate::records::Overruns;
 
@@ -165,6 +165,13 @@ pub enum Body {
     OpenCalls { shard: ShardId },
     /// A chunk of a collective call; its payload follows.
     Chunk(Box<Chunk>),
+    /// The first frame of a stream to the server on a worker's own node, which adds up a group's chunks for a shard of
+    /// another server. That server is reached from the node at `address`.
+    OpenSums { shard: ShardId, group: GroupId, address: String },
+    /// A chunk on such a stream, with all workers of the node that send it. Its payload follows.
+    Summand { chunk: Box<Chunk>, members: Vec<WorkerId> },
+    /// Their sum, from the node's server to the shard. Its payload follows.
+    NodeSum(NodeSum),
     /// The result of a chunk; its payload follows.
     ChunkResult(Box<ChunkResult>),
     /// The call has failed, for every member alike.
@@ -655,6 +662,12 @@ pub struct Meter {
     /// The part of `wire_up` that scripts have uploaded for evaluations, checkpoints and the final model.
     #[serde(skip)]
     pub published: u64,
+    /// The part of `wire_up` and `wire_down` that went through shared memory instead of UDP.
+    #[serde(skip)]
+    pub shared_memory: u64,
+    /// The payload bytes of the sums that it has sent for its node, and of their results.
+    #[serde(skip)]
+    pub node_sums: u64,
 }
 
 impl Meter {

@@ -18,7 +18,7 @@ use crate::ids::{Incarnation, Lineage, MembershipVersion, RunId, WorkerId};
 pub use crate::codec::Codec;
 pub use collective::{
     CHUNK_BYTES_MAX, CHUNK_ELEMENTS_MAX, Call, CallId, CallWork, Chunk, ChunkResult, Group, NOTE_BYTES_MAX,
-    OnFinished, Opaque, Operation, SEGMENTS_MAX, Segment, Signals, TAG_BYTES_MAX, WEIGHT_RANGE,
+    NodeSum, OnFinished, Opaque, Operation, SEGMENTS_MAX, Segment, Signals, TAG_BYTES_MAX, WEIGHT_RANGE,
     WINDOW_BYTES_MAX, WINDOW_MAX,
 };
 pub use message::{
@@ -45,7 +45,7 @@ pub use study::{
 };
 
 /// The version of the messages. A program of another version is refused for that.
-pub const PROTOCOL: u16 = 32;
+pub const PROTOCOL: u16 = 33;
 /// Longest header, in bytes, apart from [its rows](Body::row_bytes). A plan with the most variables fits.
 pub const HEADER_BYTES_MAX: usize = 32 << 20;
 
@@ -166,7 +166,8 @@ impl Body {
         match self {
             Self::Push { push, .. } => push.payload_bytes,
             Self::Values(values) => values.payload_bytes,
-            Self::Chunk(chunk) => chunk.payload_bytes(),
+            Self::Chunk(chunk) | Self::Summand { chunk, .. } => chunk.payload_bytes(),
+            Self::NodeSum(sum) => sum.payload_bytes(),
             Self::ChunkResult(result) => result.payload_bytes(),
             Self::Upload { payload_bytes, .. } | Self::Fetched { payload_bytes, .. } => *payload_bytes,
             Self::Residual { payload_bytes, .. } | Self::RestoreResidual { payload_bytes, .. } => {

@@ -2,10 +2,13 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use quinn::crypto::rustls::HandshakeData;
 use rustls::pki_types::CertificateDer;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
 
 use crate::address::{canonical, is_local};
 use crate::error::{ConnectionLost, DENIED};
@@ -16,8 +19,12 @@ use crate::meter::{Counters, Meter};
 use crate::pacing::Link;
 use crate::priority::Priority;
 use crate::role::Role;
+use crate::shared_memory::{self, WindowSlot};
 use crate::tls::Service;
 use crate::turns::Turns;
+
+/// How long a worker waits for the shared memory that a server offers.
+const SHARED_MEMORY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A connection to one authenticated peer. Clones share it; it closes when the last clone and stream are
 /// dropped.
@@ -29,6 +36,8 @@ pub struct Connection {
     counters: Arc<Counters>,
     link: Arc<Link>,
     turns: Arc<Turns>,
+    window: WindowSlot,
+    has_answered_offer: Arc<AtomicBool>,
     /// Bytes that its socket holds until they are read.
     held: u32,
     /// Whether its peer has a socket and a thread of its own here.
@@ -59,9 +68,21 @@ impl Connection {
         let certificate = certificate.ok_or(IdentityError::NoCertificate)?;
         let (peer, peer_key) = (role_of(certificate)?, key_of(certificate)?.into());
         let held = u32::try_from(limits.socket_buffer).unwrap_or(u32::MAX);
-        let (counters, turns) = Default::default();
+        let (counters, turns, window, has_answered_offer) = Default::default();
         let (is_local, link) = (is_local(inner.remote_address()), link.toward(peer));
-        Ok(Self { inner, peer, peer_key, counters, link, turns, held, has_lane: false, is_local })
+        Ok(Self {
+            inner,
+            peer,
+            peer_key,
+            counters,
+            link,
+            turns,
+            window,
+            has_answered_offer,
+            held,
+            has_lane: false,
+            is_local,
+        })
     }
 
     /// Notes whether the peer has a socket and a thread of its own here.
@@ -77,6 +98,32 @@ impl Connection {
         match stream.stopped().await {
             Err(quinn::StoppedError::ConnectionLost(lost)) => Err(lost.into()),
             _ => Ok(()),
+        }
+    }
+
+    /// Offers the peer shared memory for large payloads, and waits until it has [answered](Self::accept_shared_memory)
+    /// or the connection has ended. The memory holds one of the permits. Emulated links do not apply to it.
+    pub async fn offer_shared_memory(self, permits: Arc<Semaphore>) {
+        let Ok(mut stream) = self.inner.open_uni().await else { return };
+        tokio::select! {
+            offered = shared_memory::offer(&mut stream, &self.window, permits) => if let Err(error) = offered {
+                tracing::debug!(peer = %self.peer, %error, "could not offer shared memory");
+            },
+            _ = self.inner.closed() => {}
+        }
+    }
+
+    /// Accepts the peer's offer if the peer is on this node. Streams that are opened afterward use the shared memory.
+    /// After any failure, they use only QUIC.
+    pub async fn accept_shared_memory(&self) {
+        if self.has_answered_offer.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let accepted = timeout(SHARED_MEMORY_TIMEOUT, shared_memory::accept(&self.inner, &self.window)).await;
+        if let Err(error) = accepted.unwrap_or_else(|elapsed| Err(elapsed.into()))
+            && self.is_local
+        {
+            tracing::info!(peer = %self.peer, %error, "using QUIC instead of shared memory");
         }
     }
 
@@ -173,8 +220,9 @@ impl Connection {
 
     fn framed(&self, send: quinn::SendStream, receive: quinn::RecvStream) -> (FrameSender, FrameReceiver) {
         let turns = Arc::clone(&self.turns);
-        let sender = FrameSender::new(send, Arc::clone(&self.counters), Arc::clone(&self.link), turns);
-        let receive = OrderedStream::new(receive, self.is_local);
+        let sender =
+            FrameSender::new(send, Arc::clone(&self.counters), Arc::clone(&self.link), turns, &self.window);
+        let receive = OrderedStream::new(receive, self.is_local, &self.window);
         (sender, FrameReceiver::new(receive, Arc::clone(&self.counters), Arc::clone(&self.link)))
     }
 
@@ -201,9 +249,12 @@ impl Connection {
     pub fn stats(&self) -> Meter {
         let stats = self.inner.stats();
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let (shared_sent, shared_received) =
+            self.window.get().map(|window| window.traffic()).unwrap_or_default();
         Meter {
-            wire_sent: stats.udp_tx.bytes,
-            wire_received: stats.udp_rx.bytes,
+            wire_sent: stats.udp_tx.bytes + shared_sent,
+            wire_received: stats.udp_rx.bytes + shared_received,
+            shared_memory: shared_sent + shared_received,
             payload_sent: read(&self.counters.payload_sent),
             payload_received: read(&self.counters.payload_received),
             frames_sent: read(&self.counters.frames_sent),

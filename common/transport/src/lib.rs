@@ -46,6 +46,7 @@ mod priority;
 pub mod quic_config;
 mod resets;
 mod role;
+mod shared_memory;
 mod tls;
 pub mod tunnel;
 mod turns;

@@ -8,10 +8,12 @@ use std::time::Duration;
 #[non_exhaustive]
 pub struct Meter {
     /// Bytes of UDP payload sent: everything, with headers, acknowledgements, retransmissions and the
-    /// handshake.
+    /// handshake. What goes through shared memory instead counts too.
     pub wire_sent: u64,
-    /// Bytes of UDP payload received.
+    /// The same for what was received.
     pub wire_received: u64,
+    /// The part of both that went through shared memory.
+    pub shared_memory: u64,
     /// Bytes of frame payload sent, without prefixes and headers. Bytes that were left out count, too.
     pub payload_sent: u64,
     /// The same for what was read.

@@ -41,8 +41,8 @@ const LOCAL_UNACKNOWLEDGED: u32 = 20;
 const LOCAL_ACK_DELAY: Duration = Duration::from_millis(25);
 /// Bytes kept of one handshake that waits to be accepted. Without 0-RTT it needs a few packets.
 const INCOMING_BUFFER: u64 = 64 * 1024;
-/// One-way streams that a peer may open. The accepting side's welcome is the only one.
-const WELCOMES: u32 = 1;
+/// One-way streams that a peer may open: the accepting side's welcome, and its offer of shared memory.
+const ONE_WAY_STREAMS: u32 = 2;
 
 /// What peers are told when an endpoint is shut down.
 pub(crate) const SHUTTING_DOWN: &[u8] = b"the process is shutting down";
@@ -236,7 +236,7 @@ fn transport_config(
         .receive_window(varint(limits.receive_window.min(held))?)
         .send_window(limits.send_window)
         .max_concurrent_bidi_streams(limits.streams.into())
-        .max_concurrent_uni_streams(WELCOMES.into())
+        .max_concurrent_uni_streams(ONE_WAY_STREAMS.into())
         .datagram_receive_buffer_size(None)
         .max_idle_timeout(Some(IdleTimeout::try_from(limits.idle).map_err(TransportError::tls)?))
         .keep_alive_interval(Some(keep_alive))

@@ -6,8 +6,10 @@
 
 mod combine;
 mod mismatch;
+pub mod node_sums;
+mod sum;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use windlass_common::blob::Blob;
@@ -18,6 +20,7 @@ use windlass_common::wire::{
 };
 
 pub(crate) use combine::decode;
+pub(crate) use sum::PartialSum;
 
 use crate::shard::{Effect, Reply};
 use crate::{SessionId, Time};
@@ -44,8 +47,17 @@ pub(crate) struct Contribution {
     /// The decoded elements, possibly followed by other data. Empty if the chunk has none.
     pub(crate) elements: Arc<Vec<f32>>,
     pub(crate) opaque: Blob,
+    /// The sum that contains its elements, if they came through its node's server.
+    pub(crate) partial_sum: Option<PartialSum>,
     pub(crate) sessions: Vec<SessionId>,
     pub(crate) arrived: Time,
+}
+
+impl Contribution {
+    fn bytes(&self) -> usize {
+        let summed = self.partial_sum.as_ref().map_or(0, |sum| sum.elements.len() / sum.members.len());
+        4 * (self.elements.len() + summed) + self.opaque.len() + RowGradients::bytes(&self.chunk.rows)
+    }
 }
 
 /// A chunk that all members have sent, and that is yet to be answered.
@@ -88,6 +100,8 @@ impl Outcome {
 /// The calls of one group in one stage.
 #[derive(Debug, Default)]
 pub(crate) struct GroupCalls {
+    /// The node of each worker, or nothing if contributions are added in order of rank.
+    nodes: Arc<[u32]>,
     /// Each member has the results of all its chunks before this position.
     acknowledged: BTreeMap<WorkerId, Position>,
     /// The chunks that wait for members, by index.
@@ -99,6 +113,10 @@ pub(crate) struct GroupCalls {
 }
 
 impl GroupCalls {
+    pub(crate) fn new(nodes: &Arc<[u32]>) -> Self {
+        Self { nodes: Arc::clone(nodes), ..Self::default() }
+    }
+
     /// Accepts a contribution. A retry of a chunk that is already complete is answered at once.
     ///
     /// # Errors
@@ -177,7 +195,7 @@ impl GroupCalls {
         match verdict {
             Ok(()) => Some(Complete(contributions)),
             Err(reason) => {
-                self.deliver(Time(0), &contributions, &Err(reason), out);
+                self.deliver(Time(0), contributions, &Err(reason), out);
                 None
             }
         }
@@ -214,6 +232,9 @@ impl GroupCalls {
         if open.values().any(|own| own.chunk.call.id != earliest.chunk.call.id) {
             return Some(Err(Reject::OutOfStep { worker: behind, tag: call.tag.clone() }));
         }
+        if let Some(worker) = sum::find_outdated(open, &self.nodes) {
+            return Some(Err(Reject::OutOfStep { worker, tag: call.tag.clone() }));
+        }
         Some(mismatch::find(open).map_or(Ok(()), Err))
     }
 
@@ -221,18 +242,13 @@ impl GroupCalls {
     pub(crate) fn answer(
         &mut self,
         now: Time,
-        Complete(contributions): Complete,
+        Complete(mut contributions): Complete,
         codecs: Codecs,
         (signals, steps): (Signals, Option<Step>),
         out: &mut Vec<Effect>,
     ) {
+        let mean = combine::reduce(&mut contributions, &self.nodes, codecs);
         let Some(first) = contributions.values().next() else { return };
-        let mean = match first.chunk.call.operation {
-            Operation::Combine { element, reduction, .. } => {
-                Some(combine::tensors(&contributions, element, reduction))
-            }
-            ref operation => combine::mean(&contributions, operation.codecs(codecs).pull),
-        };
         let result = ChunkResult {
             call: first.chunk.call.id,
             index: first.chunk.index,
@@ -240,6 +256,11 @@ impl GroupCalls {
             mean_bytes: mean.as_ref().map_or(0, |mean| mean.len() as u32),
             opaque: contributions.iter().map(|(&worker, own)| (worker, own.chunk.opaque)).collect(),
             signals,
+            can_sum: contributions
+                .iter()
+                .filter(|(_, own)| own.chunk.can_sum)
+                .map(|(&worker, _)| worker)
+                .collect(),
             steps,
             held_us: 0,
         };
@@ -247,20 +268,23 @@ impl GroupCalls {
         let senders = contributions.iter().filter(|(_, own)| !is_reduced && !own.opaque.is_empty());
         let opaque = senders.map(|(&worker, own)| (worker, own.opaque.clone())).collect();
         let outcome = Outcome { result, mean: mean.unwrap_or_default(), opaque };
-        self.deliver(now, &contributions, &Ok(Arc::new(outcome)), out);
+        self.deliver(now, contributions, &Ok(Arc::new(outcome)), out);
     }
 
     fn deliver(
         &mut self,
         now: Time,
-        contributions: &BTreeMap<WorkerId, Contribution>,
+        contributions: BTreeMap<WorkerId, Contribution>,
         outcome: &Result<Arc<Outcome>, Reject>,
         out: &mut Vec<Effect>,
     ) {
-        for (&worker, own) in contributions {
+        let mut answered = BTreeSet::new();
+        for (worker, mut own) in contributions {
+            // A node's server needs only one result for all its workers.
+            own.sessions.retain(|&session| answered.insert(session));
             let position = (own.chunk.call.id.sequence, own.chunk.index);
             self.retained.entry(worker).or_default().insert(position, outcome.clone());
-            reply(worker, own, outcome, now.0.saturating_sub(own.arrived.0), out);
+            reply(worker, &own, outcome, now.0.saturating_sub(own.arrived.0), out);
         }
     }
 
@@ -282,7 +306,7 @@ impl GroupCalls {
             if !missing.is_empty()
                 && let Some(contributions) = self.open.remove(&index)
             {
-                self.deliver(now, &contributions, &Err(Reject::TimedOut { missing, tag, after_us }), out);
+                self.deliver(now, contributions, &Err(Reject::TimedOut { missing, tag, after_us }), out);
             }
         }
     }
@@ -329,9 +353,7 @@ impl GroupCalls {
     /// The bytes of contributions and results that are held.
     pub(crate) fn bytes(&self) -> u64 {
         let open = self.open.values().flat_map(BTreeMap::values);
-        let open: usize = open
-            .map(|own| 4 * own.elements.len() + own.opaque.len() + RowGradients::bytes(&own.chunk.rows))
-            .sum();
+        let open: usize = open.map(Contribution::bytes).sum();
         let outcomes = self.retained.values().flatten();
         let outcomes = outcomes.filter_map(|(position, outcome)| Some((position, outcome.as_ref().ok()?)));
         let outcomes: BTreeMap<_, _> = outcomes.collect();

@@ -18,6 +18,8 @@ pub mod shard;
 mod sizes;
 pub mod store;
 
+pub use collective::node_sums;
+
 /// A point in time: microseconds since 1970, as the shell tells it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Time(pub u64);

@@ -15,6 +15,7 @@ use windlass_transport::{Connection, FrameReceiver, FrameSender, Incoming, Pool,
 use crate::checkpoint::relay;
 use crate::connections::flow_control::ConnectionTable;
 use crate::connections::meter::Meters;
+use crate::connections::node_sums::SumTasks;
 use crate::connections::permissions::forbidden;
 use crate::connections::{call_stream, shard_stream};
 use crate::coordinator::control::{self, Control};
@@ -39,6 +40,8 @@ pub(crate) struct Shared {
     pub(crate) pool: Arc<Pool>,
     pub(crate) meters: Arc<Meters>,
     pub(crate) connections: ConnectionTable,
+    /// `None` unless the plan has sums per node.
+    pub(crate) sums: Option<Arc<SumTasks>>,
     pub(crate) sessions: Arc<AtomicU64>,
     pub(crate) control: Option<Arc<Control>>,
     /// Each stream on which an observer fetches values holds a read lock.
@@ -95,10 +98,11 @@ pub(crate) async fn connection(incoming: Incoming, shared: Arc<Shared>) {
 }
 
 /// Whether a peer may begin a stream with this message. A control stream checks its own.
-fn may_open(peer: Role, first: &Body) -> bool {
+fn may_open(peer: Role, first: &Body, has_sums: bool) -> bool {
     match first {
         Body::Open { .. } => matches!(peer, Role::Worker(_) | Role::Observer),
-        Body::OpenCalls { .. } => matches!(peer, Role::Worker(_)),
+        Body::OpenCalls { .. } => matches!((peer, has_sums), (Role::Worker(_), _) | (Role::Server(_), true)),
+        Body::OpenSums { .. } => has_sums && matches!(peer, Role::Worker(_)),
         Body::Replicate { .. } | Body::OpenStore => matches!(peer, Role::Server(_)),
         _ => true,
     }
@@ -121,7 +125,7 @@ async fn stream_task(connection: Connection, mut stream: (FrameSender, FrameRece
     };
     let reason = match first {
         Err(error) => Reject::Malformed { reason: error.to_string() },
-        Ok(Header { body, .. }) if !may_open(peer, &body) => forbidden(peer, &body),
+        Ok(Header { body, .. }) if !may_open(peer, &body, shared.sums.is_some()) => forbidden(peer, &body),
         Ok(Header { run, lineage, membership, worker, incarnation, body: Body::Open { shard }, .. }) => {
             match shared.shards().iter().find(|(id, _)| *id == shard) {
                 Some((_, link)) => {
@@ -163,6 +167,17 @@ async fn stream_task(connection: Connection, mut stream: (FrameSender, FrameRece
                 }
                 None => Reject::UnknownShard { shard },
             }
+        }
+        Ok(ref header @ Header { body: Body::OpenSums { shard, group, ref address }, .. })
+            if let Some(sums) = &shared.sums =>
+        {
+            let session = SessionId(shared.sessions.fetch_add(1, Ordering::Relaxed));
+            if let Err(error) =
+                sums.serve(session, (peer, header.envelope()), (shard, group), address, stream).await
+            {
+                tracing::debug!(%peer, %error, "a session has ended");
+            }
+            return;
         }
         Ok(Header { run, lineage, body: Body::Replicate { shard, stream: number }, .. }) => {
             let from = Envelope { run, lineage, ..shared.envelope };

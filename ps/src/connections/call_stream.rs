@@ -6,9 +6,9 @@ use bytemuck::cast_slice_mut;
 use bytes::Bytes;
 use rkyv::util::AlignedVec;
 use tokio::sync::mpsc;
-use windlass_common::blob::{Blob, even_part};
+use windlass_common::blob::{Blob, BlobBuilder, even_part};
 use windlass_common::ids::ShardId;
-use windlass_common::wire::{Body, Envelope, Header, Reject, STATE_BYTES_MAX};
+use windlass_common::wire::{self, Body, Envelope, Header, Reject, STATE_BYTES_MAX};
 use windlass_ps_core::SessionId;
 use windlass_ps_core::shard::{Event, Reply, ScriptRequest, ScriptRequestKind, ScriptState, Upload};
 use windlass_transport::{Connection, FrameReceiver, FrameSender, Role, bytes_of};
@@ -23,12 +23,10 @@ use crate::shard::ShardHandle;
 use crate::shard::message::PendingReply;
 
 /// Longest header: that of a chunk with the most members, receivers and segments, and the longest tag.
-const HEADER_BYTES_MAX: usize = 32 << 10;
+pub(super) const HEADER_BYTES_MAX: usize = 32 << 10;
 /// Replies that may wait for the stream. A window of chunks has far fewer, and the rest are notices that queue up
 /// behind a slow transfer.
-const REPLIES_MAX: usize = 4096;
-/// A payload's memory grows by this many floats at a time, so that a header alone cannot claim much of it.
-const GROWTH_FLOATS: usize = 1 << 20;
+pub(super) const REPLIES_MAX: usize = 4096;
 
 /// Serves a stream until it ends. Its first frame, which names the shard, has been read.
 pub(crate) async fn serve(
@@ -64,16 +62,21 @@ struct Reader {
 impl Reader {
     async fn run(&mut self) -> Result<(), SessionError> {
         let mut buffer = AlignedVec::new();
-        while let Some(bytes) =
-            self.receiver.header(HEADER_BYTES_MAX + self.shard.row_bytes_max, &mut buffer).await?
-        {
+        // A server sends only the sums of its node, with a chunk for each worker.
+        let is_server = matches!(self.peer, Role::Server(_));
+        let limit =
+            if is_server { wire::HEADER_BYTES_MAX } else { HEADER_BYTES_MAX + self.shard.row_bytes_max };
+        while let Some(bytes) = self.receiver.header(limit, &mut buffer).await? {
             let header = Header::decode_with_rows(bytes)
                 .map_err(|error| SessionError::Refused(Reject::Malformed { reason: error.to_string() }))?;
             if self.is_study {
                 check_site(self.peer, &header.body).map_err(SessionError::Refused)?;
             }
             let from = header.envelope();
-            if Role::Worker(from.worker) != self.peer {
+            if is_server != matches!(header.body, Body::NodeSum(_)) {
+                return Err(SessionError::Refused(forbidden(self.peer, &header.body)));
+            }
+            if !is_server && Role::Worker(from.worker) != self.peer {
                 let (certified, claimed) = (self.peer.to_string(), from.worker.to_string());
                 return Err(SessionError::Refused(Reject::WrongIdentity { certified, claimed }));
             }
@@ -82,8 +85,13 @@ impl Reader {
             let kind = match header.body {
                 Body::Chunk(chunk) => {
                     chunk.check(from.worker, self.shard.intake.shape.codecs).map_err(invalid)?;
-                    let payload = self.read_blob(chunk.payload_bytes() as usize).await?;
+                    let payload = read_blob(&mut self.receiver, chunk.payload_bytes()).await?;
                     ScriptRequestKind::Chunk(chunk, payload)
+                }
+                Body::NodeSum(sum) => {
+                    sum.check(self.shard.intake.shape.codecs).map_err(invalid)?;
+                    let payload = read_blob(&mut self.receiver, sum.payload_bytes()).await?;
+                    ScriptRequestKind::NodeSum(sum, payload)
                 }
                 Body::Upload { number, state_bytes, payload_bytes } => {
                     ScriptRequestKind::Upload(self.read_upload(number, state_bytes, payload_bytes).await?)
@@ -123,7 +131,7 @@ impl Reader {
             self.receiver.payload(cast_slice_mut(&mut values)).await?;
             slices.push(Arc::new(values));
         }
-        let part = self.read_blob(part_bytes).await?;
+        let part = read_blob(&mut self.receiver, part_bytes as u64).await?;
         self.meters.add_published(found);
         Ok(Upload {
             number,
@@ -132,28 +140,22 @@ impl Reader {
             tables: self.shard.table_copies.take(),
         })
     }
-
-    async fn read_blob(&mut self, len: usize) -> Result<Blob, SessionError> {
-        let (mut words, floats) = (Vec::<f32>::new(), len.div_ceil(4));
-        let no_memory = |_| invalid(format!("the server has no memory for {len} more bytes"));
-        words.try_reserve_exact(floats).map_err(no_memory)?;
-        while words.len() < floats {
-            let start = 4 * words.len();
-            words.resize(floats.min(words.len() + GROWTH_FLOATS), 0.0);
-            let bytes: &mut [u8] = cast_slice_mut(&mut words);
-            let end = len.min(bytes.len());
-            self.receiver.payload(&mut bytes[start..end]).await?;
-        }
-        Ok(Blob::from_words(words, len))
-    }
 }
 
-fn invalid(reason: String) -> SessionError {
+/// Reads a payload into new memory, which a header alone cannot make the server touch.
+pub(super) async fn read_blob(receiver: &mut FrameReceiver, len: u64) -> Result<Blob, SessionError> {
+    let no_memory = |_| invalid(format!("the server has no memory for {len} more bytes"));
+    let mut blob = BlobBuilder::with_capacity(len as usize).map_err(no_memory)?;
+    receiver.payload_pieces(len as usize, |piece| blob.append(piece)).await?;
+    Ok(blob.finish())
+}
+
+pub(super) fn invalid(reason: String) -> SessionError {
     SessionError::Refused(Reject::InvalidCall { reason })
 }
 
 /// Writes replies in the order in which the shard gave them.
-async fn write(
+pub(super) async fn write(
     (envelope, shard): (Envelope, ShardId),
     mut sender: FrameSender,
     mut outgoing: mpsc::Receiver<PendingReply>,

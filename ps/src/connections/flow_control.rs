@@ -1,8 +1,11 @@
 //! Tracks open connections, and divides the memory and the socket buffer that their peers share.
 
+use std::sync::Arc;
+
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use windlass_common::plan::Plan;
-use windlass_transport::{Connection, Endpoint, Limits};
+use windlass_transport::{Connection, Endpoint, Limits, Role};
 
 const MIB: u64 = 1 << 20;
 /// The size of the receive and send windows for a peer on this machine, and the least for any other.
@@ -27,6 +30,8 @@ const AHEAD_LEAST: usize = 16 << 10;
 /// datagram. Linux rounds the sum up to the next power of two, so a few more bytes would fill the buffer
 /// twice as fast.
 const NOTED: usize = 1 << 10;
+/// The windows of shared memory that the servers of one node have together, at 4 MiB each. Further workers use QUIC.
+const SHARED_WINDOWS_MAX: u32 = 128;
 
 /// The limits of a server's endpoint: connections for as many workers, servers and observers as there may be,
 /// and for attempts that their peers have given up.
@@ -59,6 +64,8 @@ pub(crate) fn open_peer_sockets(endpoint: &Endpoint, plan: &Plan) {
 /// again.
 pub(crate) struct ConnectionTable {
     streams_max: u32,
+    /// One permit for each window of shared memory, unless the plan has none.
+    shared_windows: Option<Arc<Semaphore>>,
     inner: Mutex<Inner>,
 }
 
@@ -73,7 +80,12 @@ struct Inner {
 
 impl ConnectionTable {
     pub(crate) fn new(plan: &Plan) -> Self {
-        Self { streams_max: plan.cluster.streams_max(), inner: Mutex::default() }
+        let cluster = &plan.cluster;
+        let windows = SHARED_WINDOWS_MAX / cluster.servers.div_ceil(plan.topology.node_count().unwrap_or(1));
+        let shared_windows = plan.uses_shared_memory().then(|| Arc::new(Semaphore::new(windows as usize)));
+        // With sums per node, a worker's streams for the shards of other servers also end here.
+        let for_sums = plan.summed_nodes().map_or(0, |_| 4 * cluster.shards());
+        Self { streams_max: cluster.streams_max() + for_sums, shared_windows, inner: Mutex::default() }
     }
 
     pub(crate) fn add(&self, connection: &Connection) {
@@ -82,6 +94,9 @@ impl ConnectionTable {
         if let Some(why) = inner.closed {
             connection.close(0, why);
             return;
+        }
+        if let (Some(permits), Role::Worker(_)) = (&self.shared_windows, connection.peer()) {
+            tokio::spawn(connection.clone().offer_shared_memory(Arc::clone(permits)));
         }
         let Inner { open, laned, .. } = &mut *inner;
         for connections in [open, laned] {

@@ -18,6 +18,8 @@ pub(crate) struct Meters {
     shards_ns: AtomicU64,
     /// The payload bytes of all uploads.
     published: AtomicU64,
+    /// The payload bytes of this node's sums and their results.
+    node_sums: AtomicU64,
     /// Those of the shards and standbys of this lineage.
     recorders: Mutex<BTreeMap<Source, Arc<Mutex<Recorder>>>>,
 }
@@ -53,7 +55,8 @@ impl Meters {
         });
         inner.open = open;
         let published = self.published.load(Ordering::Relaxed);
-        Meter { shards_us: self.shards_ns.load(Ordering::Relaxed) / 1000, published, ..sum }
+        let node_sums = self.node_sums.load(Ordering::Relaxed);
+        Meter { shards_us: self.shards_ns.load(Ordering::Relaxed) / 1000, published, node_sums, ..sum }
     }
 
     /// A new recorder, which is reported until [`forget_recorders`](Self::forget_recorders).
@@ -83,6 +86,11 @@ impl Meters {
         self.published.fetch_add(bytes, Ordering::Relaxed);
     }
 
+    /// Adds the payload of a sum or its result.
+    pub(crate) fn add_node_sum(&self, bytes: u64) {
+        self.node_sums.fetch_add(bytes, Ordering::Relaxed);
+    }
+
     /// Adds time that a shard has worked.
     pub(crate) fn worked(&self, time: Duration) {
         self.shards_ns.fetch_add(time.as_nanos() as u64, Ordering::Relaxed);
@@ -96,6 +104,7 @@ fn plus(sum: Meter, connection: &Connection) -> Meter {
         payload_down: sum.payload_down + stats.payload_sent,
         wire_up: sum.wire_up + stats.wire_received,
         wire_down: sum.wire_down + stats.wire_sent,
+        shared_memory: sum.shared_memory + stats.shared_memory,
         ..Meter::default()
     }
 }

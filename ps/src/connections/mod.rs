@@ -5,6 +5,7 @@ pub(crate) mod call_stream;
 pub(crate) mod error;
 pub(crate) mod flow_control;
 pub(crate) mod meter;
+pub(crate) mod node_sums;
 pub(crate) mod permissions;
 pub(crate) mod push_payload;
 pub(crate) mod reply_payload;

@@ -280,6 +280,8 @@ impl Tally {
             payload_bytes_down: status.meter.payload_down,
             wire_bytes_up: status.meter.training_wire_up(),
             wire_bytes_down: status.meter.wire_down,
+            shared_memory_bytes: status.meter.shared_memory,
+            node_sum_bytes: status.meter.node_sums,
             staleness_mean: self.staleness_mean(),
             staleness_p95: self.staleness_p95(),
             idle_share: workers.iter().map(|(_, r)| idle(r)).collect(),

@@ -11,6 +11,7 @@ use windlass_transport::Endpoint;
 
 use crate::connections::accept::Shared;
 use crate::connections::flow_control::ConnectionTable;
+use crate::connections::node_sums::SumTasks;
 use crate::coordinator::control::Control;
 use crate::run::local_shards::LocalShards;
 use crate::runtime::{Interrupted, at_length, pool};
@@ -54,6 +55,7 @@ impl<'a> Lasting<'a> {
             pool: pool(),
             meters: Arc::clone(&self.host.meters),
             connections: ConnectionTable::new(plan),
+            sums: SumTasks::new(plan, self.endpoint, envelope, &self.host.meters),
             sessions: Arc::clone(&self.sessions),
             control,
             observed: RwLock::default(),

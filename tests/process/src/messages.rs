@@ -8,10 +8,10 @@ use windlass_common::records::Overruns;
 use windlass_common::rng::Rng;
 use windlass_common::wire::{
     Activity, Answer, Begins, Body, Call, CallId, Chunk, ChunkResult, Codec, Fetch, Group, LogEntry, Meter,
-    ModelVariable, Moments, OnFinished, Opaque, Operation, Order, Outcome, Part, Profile, PublicationId,
-    Pull, Push, Question, RankNotice, Registry, Reject, Report, Resume, RowGradients, RowRequest, Segment,
-    Signals, SiteActivity, Source, Span, StageInfo, Stop, TableBlock, Times, Traffic, Values, Wait, Welcome,
-    WorkCounts, WorkerReport,
+    ModelVariable, Moments, NodeSum, OnFinished, Opaque, Operation, Order, Outcome, Part, Profile,
+    PublicationId, Pull, Push, Question, RankNotice, Registry, Reject, Report, Resume, RowGradients,
+    RowRequest, Segment, Signals, SiteActivity, Source, Span, StageInfo, Stop, TableBlock, Times, Traffic,
+    Values, Wait, Welcome, WorkCounts, WorkerReport,
 };
 
 const SHARD: ShardId = ShardId(0);
@@ -190,6 +190,7 @@ fn to_shard() -> Vec<Body> {
         segments: vec![Segment { elements: 2, bytes: 8 }],
         opaque: Opaque::default(),
         work: None,
+        can_sum: false,
         step: STEP,
         timeout_us: None,
         rows: vec![RowGradients { table: TABLE, rate: None, ids: vec![7], gradients: vec![0.5] }],
@@ -204,6 +205,9 @@ fn to_shard() -> Vec<Body> {
         Body::Residual { checkpoint: 1, client: CLIENT, payload_bytes: 24 },
         Body::ResidualsSent { checkpoint: 1, has_gone_on: false },
         Body::OpenCalls { shard: SHARD },
+        Body::OpenSums { shard: SHARD, group: GroupId(0), address: "127.0.0.1:1".into() },
+        Body::Summand { chunk: Box::new(chunk.clone()), members: vec![WORKER] },
+        Body::NodeSum(NodeSum { chunks: vec![(WORKER, Default::default(), chunk.clone())] }),
         Body::Chunk(Box::new(chunk)),
         Body::Upload { number: 1, state_bytes: None, payload_bytes: 24 },
         Body::Fetch(Fetch { parameters: true, state: true }),
@@ -237,6 +241,7 @@ fn from_shard() -> Vec<Body> {
         mean_bytes: 8,
         opaque: vec![(WORKER, Opaque::default())],
         signals: Signals::default(),
+        can_sum: Vec::new(),
         steps: None,
         held_us: 1,
     };

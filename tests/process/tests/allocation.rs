@@ -130,6 +130,7 @@ fn plan(mode: Mode, codecs: Codecs, workers: u32) -> Plan {
     Plan {
         aggregation: Default::default(),
         study: None,
+        topology: Default::default(),
         format: FORMAT,
         name: "counted".into(),
         seed: 1,

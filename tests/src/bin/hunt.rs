@@ -5,7 +5,8 @@
 //! publications and several trainings. `--only scripts` plays nothing else, and does so for every seed. Every
 //! seed also plays a study, with sites that come and go, and `--only studies` plays nothing else. Even seeds
 //! play their cluster once more with embedding tables, if the mode supports them, and every sixth seed does so for
-//! its averaging run. `--only tables` plays nothing else, and does so for every seed.
+//! its averaging run. `--only tables` plays nothing else, and does so for every seed. Every sixth seed plays an
+//! averaging run with sums per node, which `--only nodes` selects.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -22,7 +23,8 @@ use windlass_tests::sim::{self, Config, Counts, KINDS, scripts, study};
 
 const USAGE: &str = "usage: hunt [--seeds FIRST..END] [--threads N] [--only MODE] [--until-failure]
        hunt [--only MODE] --seed N
-MODE is one of sync, backup, async, ssp, softsync, batchsync, fedavg, quorum, fedbuff, fedasync, scripts, studies, tables.";
+MODE is one of sync, backup, async, ssp, softsync, batchsync, fedavg, quorum, fedbuff, fedasync, scripts, studies, tables, nodes.";
+const NODES: &str = "nodes";
 const SCRIPTS: &str = "scripts";
 const STUDIES: &str = "studies";
 const TABLES: &str = "tables";
@@ -74,6 +76,9 @@ impl Flags {
         if plays(sim::kind(seed), 1) {
             runs.push((sim::kind(seed), Run::Cluster(Config::drawn(seed).into())));
         }
+        if plays(NODES, 6) {
+            runs.push((NODES, Run::Scripts(scripts::Config::drawn_with_node_sums(seed).into())));
+        }
         if plays(TABLES, 6) {
             runs.extend(
                 scripts::Config::drawn_with_tables(seed).map(|config| (TABLES, Run::Scripts(config.into()))),
@@ -102,7 +107,9 @@ fn flags() -> Result<Flags, String> {
             "--threads" => flags.threads = number(&value()?)?.max(1),
             "--only" => {
                 let mode = value()?;
-                if !KINDS.contains(&mode.as_str()) && ![SCRIPTS, STUDIES, TABLES].contains(&mode.as_str()) {
+                if !KINDS.contains(&mode.as_str())
+                    && ![SCRIPTS, STUDIES, TABLES, NODES].contains(&mode.as_str())
+                {
                     return Err(format!("{mode:?} is no mode that is drawn"));
                 }
                 flags.only = Some(mode);

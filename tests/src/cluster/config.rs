@@ -132,6 +132,7 @@ impl Config {
             format: FORMAT,
             aggregation: Default::default(),
             study: None,
+            topology: Default::default(),
             name: "simulated".into(),
             // The initial values are the same whatever the order of delivery.
             seed: 1,

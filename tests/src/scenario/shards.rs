@@ -65,6 +65,7 @@ pub(super) fn plan(command: &Command, servers: u32, shards_per_server: u32) -> R
             weight_max: command.find("weight_max")?,
         },
         study: command.study()?,
+        topology: Default::default(),
         name: "scenario".into(),
         seed: 1,
         mode: command.mode()?,

@@ -256,6 +256,7 @@ impl Config {
             format: FORMAT,
             aggregation: Default::default(),
             study: None,
+            topology: Default::default(),
             name: "simulated".into(),
             seed: 1 + self.seed % 1000,
             mode: self.mode.clone(),

@@ -101,6 +101,21 @@ fn latency_and_the_rate_of_servers_require_format_7() {
     assert!(parse(6, None, Some("20mbit")).unwrap_err().contains("requires format 7"));
 }
 
+#[test]
+fn a_topology_requires_format_8_and_one_node_for_each_worker() {
+    let parse = |format, nodes: &[u32]| {
+        let mut plan = Plan { format, ..Config::new(1, Mode::Sync { backup: 0 }, 3, 100).plan() };
+        plan.topology.nodes = nodes.to_vec();
+        Plan::parse(&plan.to_text()).map(|parsed| assert_eq!(parsed, plan)).map_err(|error| error.to_string())
+    };
+    parse(7, &[]).unwrap();
+    parse(8, &[0, 1, 0]).unwrap();
+    assert!(parse(7, &[0, 1, 0]).unwrap_err().contains("requires format 8"));
+    for nodes in [&[0, 1][..], &[1, 0, 0], &[0, 2, 1], &[0, 0, u32::MAX]] {
+        assert!(parse(8, nodes).unwrap_err().contains("topology.nodes"), "{nodes:?}");
+    }
+}
+
 fn with_tables(seed: u64) -> Plan {
     Config { tables: draw_tables(seed), ..Config::new(seed, Mode::Sync { backup: 0 }, 2, 100) }.plan()
 }

@@ -200,7 +200,8 @@ fn a_request_from_before_a_rollback_does_not_displace_one_that_is_set_aside() {
 fn scripts_match_their_oracle_whatever_goes_wrong() {
     let mut counts = Counts::default();
     let with_tables = seeds(300).filter_map(scripts::Config::drawn_with_tables);
-    for config in seeds(400).map(scripts::Config::drawn).chain(with_tables) {
+    let with_node_sums = seeds(150).map(scripts::Config::drawn_with_node_sums);
+    for config in seeds(400).map(scripts::Config::drawn).chain(with_tables).chain(with_node_sums) {
         println!("{config}");
         counts.merge(&scripts::verified(&config, false));
     }
@@ -223,6 +224,10 @@ fn scripts_match_their_oracle_whatever_goes_wrong() {
         "script exits while idle",
         "script row updates",
         "script tables loaded",
+        "script node sums",
+        "script sums sent again directly",
+        "script all-reduces in subgroups",
+        "script nodes lost",
     ] {
         assert!(counts.of(what) > 5 || !all_seeds(), "{what} has happened {} times", counts.of(what));
     }

@@ -43,6 +43,8 @@ pub struct Context {
     pub chunking: Chunking,
     /// How many microseconds the shards wait for other members, if not forever.
     pub timeout_us: Option<u64>,
+    /// The workers of this member's node, if it can reach a server there that adds up their chunks.
+    pub node: Vec<WorkerId>,
 }
 
 /// One member's input to a reduce.
@@ -93,6 +95,12 @@ pub struct Collective<'a> {
     codecs: Codecs,
     chunking: Chunking,
     timeout_us: Option<u64>,
+    /// Whether chunk 0 is empty, so that nodes can add up the later ones.
+    is_summed: bool,
+    /// The workers of this node that may add up their chunks. The result of chunk 0 narrows them down.
+    summands: Vec<WorkerId>,
+    /// The latest chunk that a codec has encoded.
+    encoded: Vec<u8>,
     elements: Option<Elements<'a>>,
     tensors: Option<Tensors<'a>>,
     /// The row gradients for each shard, if the call updates rows.
@@ -149,7 +157,10 @@ impl<'a> Collective<'a> {
         let compressor = compressor.filter(|_| context.codecs != Codecs::default());
         let tensors = compressor.is_some().then(|| cutting::hash(&lengths));
         let operation = Operation::Mean { elements: lengths.iter().sum::<usize>() as u64, tensors };
-        let chunks = context.chunking.cut(&lengths, compressor.is_some());
+        let mut chunks = context.chunking.cut(&lengths, compressor.is_some());
+        if context.chunking.is_summed(&operation) {
+            chunks.insert(0, Vec::new());
+        }
         let call = Self::new(context, operation, &[], 0, chunks.len());
         let elements = Elements::new(buffers, (lengths, chunks), of_member, compressor);
         Self { elements: Some(elements), has_note: false, ..call }
@@ -163,7 +174,8 @@ impl<'a> Collective<'a> {
 
     /// A call on tensors that have passed [`Tensors::check`]. It cannot be [restarted](Self::restart).
     pub fn tensors(context: Context, tensors: Tensors<'a>, receivers: Option<Vec<WorkerId>>) -> Self {
-        let (operation, chunks) = (tensors.operation(receivers), tensors.chunks(context.chunking));
+        let operation = tensors.operation(receivers);
+        let chunks = tensors.chunks(context.chunking) + usize::from(context.chunking.is_summed(&operation));
         Self { tensors: Some(tensors), ..Self::new(context, operation, &[], 0, chunks) }
     }
 
@@ -175,8 +187,14 @@ impl<'a> Collective<'a> {
     }
 
     fn new(context: Context, operation: Operation, opaque: &'a [u8], first: usize, chunks: usize) -> Self {
-        let Context { group, id, tag, step, shards, codecs, chunking, timeout_us } = context;
+        let Context { group, id, tag, step, shards, codecs, chunking, timeout_us, node: mut summands } =
+            context;
+        let is_summed = chunking.is_summed(&operation);
+        summands.retain(|worker| is_summed && group.members.contains(worker));
         let mut collective = Self {
+            is_summed,
+            summands,
+            encoded: Vec::new(),
             codecs: operation.codecs(codecs),
             call: Call { group, id, tag, operation },
             step,
@@ -242,8 +260,18 @@ impl<'a> Collective<'a> {
         *next = *unanswered;
     }
 
+    /// The chunks before this index can be sent now. Later ones depend on the result of chunk 0.
+    pub fn sendable_chunks(&self) -> u32 {
+        if self.summands.len() > 1 && !self.answered[0] { 1 } else { self.chunks() }
+    }
+
+    /// The workers that send the remaining chunks through this node's server, if this one does.
+    pub fn summands(&self) -> Option<&[WorkerId]> {
+        (self.summands.len() > 1 && self.answered[0]).then_some(&self.summands)
+    }
+
     /// The number of chunks, as far as it is known.
-    pub fn chunks(&self) -> u32 {
+    fn chunks(&self) -> u32 {
         self.answered.len() as u32
     }
 
@@ -263,23 +291,22 @@ impl<'a> Collective<'a> {
         self.cursors.iter().all(|&(unanswered, _)| unanswered >= self.chunks())
     }
 
-    /// The next chunk before `end` for this shard and its payload, if it is supplied and fits the window.
-    pub fn next_chunk(&mut self, shard: ShardId, end: u32) -> Option<(Chunk, Vec<u8>)> {
-        let (shards, end) = (self.cursors.len() as u32, end.min(self.chunks()));
+    /// The next chunk before `end` for this shard and the parts of its payload, if it is supplied and fits the window.
+    pub fn next_chunk(&mut self, shard: ShardId, end: u32) -> Option<(Chunk, Vec<&[u8]>)> {
+        let (shards, end) = (self.cursors.len() as u32, end.min(self.sendable_chunks()));
         let (answered_below, next) = self.cursors[shard.index()];
         let window_end = answered_below.saturating_add(shards * self.chunking.window);
         let mut candidates = (next.max(answered_below)..end.min(window_end)).step_by(shards as usize);
         let index = candidates.find(|&index| !self.answered[index as usize]).filter(|&i| self.can_send(i))?;
         self.cursors[shard.index()].1 = index + shards;
         let opaque = match (&self.tensors, &self.elements) {
-            (Some(tensors), _) => tensors.input(index, self.chunking),
+            (Some(tensors), _) => {
+                self.tensor_index(index).map_or(&[][..], |index| tensors.input(index, self.chunking))
+            }
             (None, Some(_)) if self.is_last(index) => &self.opaque,
             (None, Some(_)) => &[],
             (None, None) => &self.opaque[self.opaque_range(index, self.opaque.len())],
         };
-        let mut payload = Vec::new();
-        let segments = self.elements.as_mut().map(|own| own.encode(index, &mut payload, opaque.len()));
-        payload.extend_from_slice(opaque);
         let elements = self.elements.as_ref();
         let chunk = Chunk {
             call: self.call.clone(),
@@ -288,14 +315,23 @@ impl<'a> Collective<'a> {
             window: self.chunking.window,
             weight: elements.map_or(0.0, |own| own.weight),
             is_finite: elements.is_none_or(|own| own.is_finite),
-            segments: segments.unwrap_or_default(),
+            segments: Vec::new(),
             opaque: Opaque { bytes: opaque.len() as u32, total: self.opaque.len() as u64 },
             rows: self.rows.get(shard.index()).cloned().unwrap_or_default(),
             work: elements.and_then(|own| own.work).filter(|_| index == 0),
+            can_sum: index == 0 && self.summands.len() > 1,
             step: self.step,
             timeout_us: self.timeout_us,
         };
-        Some((chunk, payload))
+        let (segments, mut payload) =
+            self.elements.as_mut().map(|own| own.encode(index, &mut self.encoded)).unwrap_or_default();
+        payload.push(opaque);
+        Some((Chunk { segments, ..chunk }, payload))
+    }
+
+    /// The position of a chunk among those that carry tensors.
+    fn tensor_index(&self, index: u32) -> Option<u32> {
+        index.checked_sub(self.is_summed.into())
     }
 
     fn is_last(&self, index: u32) -> bool {
@@ -329,9 +365,15 @@ impl<'a> Collective<'a> {
         let (mean, opaque) = payload.split_at(result.mean_bytes as usize);
         if index == 0 {
             (self.gathered.signals, self.gathered.steps) = (result.signals, result.steps);
+            self.summands.retain(|worker| result.opaque.iter().any(|(member, _)| member == worker));
+            // A sum of only some of the node's workers would be rounded differently.
+            if !self.summands.iter().all(|worker| result.can_sum.contains(worker)) {
+                self.summands.clear();
+            }
         }
+        let tensor_index = self.tensor_index(index);
         if let Some(tensors) = &mut self.tensors {
-            tensors.accept(result, payload, self.chunking)?;
+            tensor_index.map_or(Ok(()), |index| tensors.accept(index, result, payload, self.chunking))?;
         } else if let Some(elements) = &mut self.elements {
             elements.decode(index, result.is_finite.then_some(mean), self.codecs.pull)?;
             if self.is_last(index) {

@@ -8,7 +8,7 @@ use futures_util::future::{try_join, try_join_all};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedReceiver;
-use windlass_common::ids::{ShardId, Step, WorkerId};
+use windlass_common::ids::{GroupId, ShardId, Step, WorkerId};
 use windlass_common::plan::Plan;
 use windlass_common::wire::{
     self, Body, CHUNK_BYTES_MAX, CallId, NOTE_BYTES_MAX, TAG_BYTES_MAX, WEIGHT_RANGE,
@@ -76,17 +76,23 @@ pub(super) struct Calls {
     /// The step that the worker is at.
     pub(super) step: Step,
     /// The streams of earlier calls, by shard. A call takes them, and puts back only those that end cleanly.
-    streams: Vec<Option<CallStream>>,
+    streams: Vec<Streams>,
     timeout: Option<Duration>,
+}
+
+/// The streams that lead to one shard.
+#[derive(Debug, Default)]
+struct Streams {
+    direct: Option<CallStream>,
+    /// Through the server that adds up this node's chunks.
+    summed: Option<CallStream>,
 }
 
 impl Group {
     pub(super) fn new(group: wire::Group, plan: &Plan, route: Arc<Route>, watch: Arc<RunWatch>) -> Self {
-        let chunking = Chunking::new(plan.codecs.push, group.members.len()).with_window(
-            plan.cluster.shard_servers(),
-            plan.cluster.shards_per_server,
-            route.round_trip,
-        );
+        let chunking = Chunking::new(plan.codecs.push, group.members.len())
+            .with_node_sums(plan.summed_nodes().is_some())
+            .with_window(plan.cluster.shard_servers(), plan.cluster.shards_per_server, route.round_trip);
         let (next, step, streams, timeout) = Default::default();
         Self { calls: Calls { group, route, watch, chunking, next, step, streams, timeout } }
     }
@@ -147,7 +153,9 @@ impl Group {
     async fn run(&mut self, mut call: Collective<'_>) -> Result<Gathered, ClientError> {
         self.calls.run(&mut call, None).await.map_err(|error| self.calls.watch.explain(error))?;
         // A connection has a limited number of streams, and a worker may have any number of groups.
-        std::mem::take(&mut self.calls.streams).into_iter().flatten().for_each(CallStream::finish);
+        for Streams { direct, summed } in std::mem::take(&mut self.calls.streams) {
+            direct.into_iter().chain(summed).for_each(CallStream::finish);
+        }
         Ok(call.finish())
     }
 }
@@ -227,6 +235,7 @@ impl Calls {
             shards: self.route.shards(),
             codecs: self.route.codecs,
             chunking: self.chunking,
+            node: self.route.summing.as_ref().map(|(_, workers)| workers.clone()).unwrap_or_default(),
             timeout_us: self.timeout.and_then(|timeout| timeout.as_micros().try_into().ok()),
         })
     }
@@ -238,17 +247,24 @@ impl Calls {
         mut feed: Option<&mut Feed>,
     ) -> Result<HeldTime, ClientError> {
         let (route, mut streams) = (&*self.route, std::mem::take(&mut self.streams));
-        streams.resize_with(route.shards() as usize, || None);
+        streams.resize_with(route.shards() as usize, Streams::default);
         let (held, supplied) = (Mutex::new(HeldTime::default()), Notify::new());
-        // A long gather takes two turns, since only the result of its first chunk says how many follow.
+        // A long gather or a sum per node takes two turns, since its later chunks depend on the result of the first.
         while !call.is_done() {
-            let (end, call) = (call.chunks(), Mutex::new(&mut *call));
-            let exchange = Exchange { route, call: &call, end, held: &held, supplied: &supplied };
+            let (end, call) = (call.sendable_chunks(), Mutex::new(&mut *call));
+            let exchange =
+                Exchange { route, group: self.group.id, call: &call, end, held: &held, supplied: &supplied };
             let awaited = (0..).map(ShardId).zip(&mut streams).filter(|(shard, _)| exchange.awaits(*shard));
             let exchanges =
-                Vec::from_iter(awaited.map(|(shard, stream)| exchange.with_retries(shard, stream)));
-            let feeding = exchange.feed(feed.as_deref_mut());
-            route.unless_ended(try_join(feeding, try_join_all(exchanges))).await?;
+                Vec::from_iter(awaited.map(|(shard, streams)| exchange.with_shard(shard, streams)));
+            let turn = async {
+                tokio::select! {
+                    biased;
+                    Err(error) = exchange.feed(feed.as_deref_mut()) => Err(error),
+                    exchanged = try_join_all(exchanges) => exchanged,
+                }
+            };
+            route.unless_ended(turn).await?;
         }
         self.streams = streams;
         Ok(held.into_inner())
@@ -258,6 +274,7 @@ impl Calls {
 /// The exchange of a call's chunks before `end`.
 struct Exchange<'a, 'b, 'c> {
     route: &'a Route,
+    group: GroupId,
     call: &'a Mutex<&'b mut Collective<'c>>,
     end: u32,
     held: &'a Mutex<HeldTime>,
@@ -282,6 +299,26 @@ impl Exchange<'_, '_, '_> {
         Ok(())
     }
 
+    /// Sends the chunks through this node's server if possible. The result is the same if they go directly.
+    async fn with_shard(&self, shard: ShardId, streams: &mut Streams) -> Result<(), ClientError> {
+        let summands = self.call.lock().summands().map(<[WorkerId]>::to_vec);
+        if let Some((server, summands)) = self.route.summing_server(shard).zip(summands) {
+            let attempt = async {
+                let mut stream = match streams.summed.take() {
+                    Some(stream) => stream,
+                    None => self.route.open_sums(server, shard, self.group).await?,
+                };
+                self.on_stream(shard, &mut stream, Some(&summands))
+                    .await
+                    .map(|()| streams.summed = Some(stream))
+            };
+            let Err(error) = attempt.await else { return Ok(()) };
+            tracing::info!(%shard, %error, "sending the rest of a call directly, instead of one sum for this node");
+            self.call.lock().resend(shard);
+        }
+        self.with_retries(shard, &mut streams.direct).await
+    }
+
     async fn with_retries(&self, shard: ShardId, kept: &mut Option<CallStream>) -> Result<(), ClientError> {
         let mut retries = 0;
         loop {
@@ -290,7 +327,7 @@ impl Exchange<'_, '_, '_> {
                     Some(stream) => stream,
                     None => self.route.open(shard, true).await?,
                 };
-                self.on_stream(shard, &mut stream).await?;
+                self.on_stream(shard, &mut stream, None).await?;
                 *kept = Some(stream);
                 Ok(())
             };
@@ -301,10 +338,15 @@ impl Exchange<'_, '_, '_> {
     }
 
     /// Sends chunks while their results arrive, so that both directions of the link are busy.
-    async fn on_stream(&self, shard: ShardId, stream: &mut CallStream) -> Result<(), ClientError> {
+    async fn on_stream(
+        &self,
+        shard: ShardId,
+        stream: &mut CallStream,
+        summands: Option<&[WorkerId]>,
+    ) -> Result<(), ClientError> {
         let (CallStream { requests, replies }, sent, answered) = (stream, Notify::new(), Notify::new());
         let receiving = async {
-            let mut payload = Vec::new();
+            let mut buffer = Vec::new();
             while self.awaits(shard) {
                 // A shard that owes no answer is silent, however long the next gradient takes to compute.
                 if !self.call.lock().has_in_flight(shard) {
@@ -322,12 +364,10 @@ impl Exchange<'_, '_, '_> {
                 if result.index == 0 {
                     *self.held.lock() = HeldTime::of(result.held_us);
                 }
-                payload.resize(result.payload_bytes() as usize, 0);
-                replies.payload(&mut payload).await?;
-                self.call
-                    .lock()
-                    .accept(&result, &payload)
-                    .map_err(|what| ClientError::protocol(shard, what))?;
+                let accept = |payload: &[u8]| self.call.lock().accept(&result, payload);
+                let accepted =
+                    replies.with_payload(result.payload_bytes() as usize, &mut buffer, accept).await?;
+                accepted.map_err(|what| ClientError::protocol(shard, what))?;
                 self.route.moved();
                 answered.notify_one();
             }
@@ -335,11 +375,19 @@ impl Exchange<'_, '_, '_> {
         };
         let sending = async {
             while self.awaits(shard) {
-                let next = self.call.lock().next_chunk(shard, self.end);
+                let next = self
+                    .call
+                    .lock()
+                    .next_chunk(shard, self.end)
+                    .map(|(chunk, parts)| (Box::new(chunk), requests.stage(&parts)));
                 match next {
                     Some((chunk, payload)) => {
                         sent.notify_one();
-                        requests.send(Body::Chunk(Box::new(chunk)), Some(payload.into())).await?
+                        let body = match summands {
+                            Some(members) => Body::Summand { chunk, members: members.to_vec() },
+                            None => Body::Chunk(chunk),
+                        };
+                        requests.send(body, Some(payload)).await?
                     }
                     None => tokio::select! {
                         () = answered.notified() => {}

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use rkyv::util::AlignedVec;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
-use windlass_common::ids::{ServerId, ShardId};
+use windlass_common::ids::{GroupId, ServerId, ShardId, WorkerId};
 use windlass_common::plan::Codecs;
 use windlass_common::wire::{Body, Envelope};
 use windlass_transport::{Connection, ConnectionLost, Endpoint, FrameReceiver, FrameSender, Priority, Role};
@@ -33,6 +33,10 @@ pub(super) struct Route {
     pub(super) codecs: Codecs,
     /// The round-trip time to the farthest server, without queues.
     pub(super) round_trip: Duration,
+    /// The server that adds up the chunks of this node, and the node's workers. It is `None` if a resumed run has placed
+    /// this worker elsewhere.
+    pub(super) summing: Option<(ServerId, Vec<WorkerId>)>,
+    uses_shared_memory: bool,
     endpoint: Endpoint,
     /// The address of each server, and the connection to it.
     servers: BTreeMap<ServerId, (String, Mutex<Connection>)>,
@@ -83,7 +87,14 @@ impl Route {
             let address = session.welcome.servers.get(id.index()).cloned().unwrap_or_default();
             Some((id, (address, Mutex::new(connection.clone()))))
         };
+        let is_here =
+            |server| connections.iter().any(|to| to.peer() == Role::Server(server) && to.is_local());
         Arc::new(Self {
+            summing: session
+                .plan
+                .summing_server(session.envelope.worker)
+                .filter(|(server, _)| is_here(*server)),
+            uses_shared_memory: session.plan.uses_shared_memory(),
             envelope: session.envelope,
             codecs: session.plan.codecs,
             round_trip: connections
@@ -114,13 +125,42 @@ impl Route {
 
     /// Opens a stream. The payloads of a stream that is not metered do not count as training traffic.
     pub(super) async fn open(&self, shard: ShardId, is_metered: bool) -> Result<CallStream, ClientError> {
-        let connection = self.connection(self.primaries[shard.index()]).await?;
+        self.open_at(self.primaries[shard.index()], shard, Body::OpenCalls { shard }, is_metered).await
+    }
+
+    /// The server that adds up this node's chunks for a shard of another server.
+    pub(super) fn summing_server(&self, shard: ShardId) -> Option<ServerId> {
+        self.summing
+            .as_ref()
+            .map(|(server, _)| *server)
+            .filter(|&server| server != self.primaries[shard.index()])
+    }
+
+    /// Opens a stream to that server, for the chunks of one group.
+    pub(super) async fn open_sums(
+        &self,
+        server: ServerId,
+        shard: ShardId,
+        group: GroupId,
+    ) -> Result<CallStream, ClientError> {
+        let address = self.connection(self.primaries[shard.index()]).await?.remote_address().to_string();
+        self.open_at(server, shard, Body::OpenSums { shard, group, address }, true).await
+    }
+
+    async fn open_at(
+        &self,
+        server: ServerId,
+        shard: ShardId,
+        first: Body,
+        is_metered: bool,
+    ) -> Result<CallStream, ClientError> {
+        let connection = self.connection(server).await?;
         let (mut sender, mut receiver) =
             open_stream(&connection, Priority::Normal, shard, self.silence).await?;
         sender.set_metered(is_metered);
         receiver.set_metered(is_metered);
         let mut requests = Requests { shard, envelope: self.envelope, sender, buffer: AlignedVec::new() };
-        requests.send(Body::OpenCalls { shard }, None).await?;
+        requests.send(first, None).await?;
         let replies =
             Replies { shard, connection, receiver, buffer: AlignedVec::new(), silence: self.silence };
         Ok(CallStream { requests, replies })
@@ -133,6 +173,9 @@ impl Route {
         if connection.is_closed() && server != ServerId(0) {
             *connection =
                 self.endpoint.connect_to(address, Role::Server(server), self.connect_within).await?;
+            if self.uses_shared_memory {
+                connection.accept_shared_memory().await;
+            }
         }
         Ok(connection.clone())
     }
@@ -183,6 +226,11 @@ impl CallStream {
 }
 
 impl Requests {
+    /// Copies the payload of the next request. See [`FrameSender::stage`].
+    pub(super) fn stage(&mut self, parts: &[&[u8]]) -> Bytes {
+        self.sender.stage(parts)
+    }
+
     pub(super) async fn send(&mut self, body: Body, payload: Option<Bytes>) -> Result<(), ClientError> {
         self.encode(body)?;
         self.sender.send(&self.buffer, payload).await.map_err(|error| ClientError::lost(self.shard, error))
@@ -198,7 +246,8 @@ impl Requests {
         let lost = |error| ClientError::lost(self.shard, error);
         self.sender.begin(&self.buffer, []).await.map_err(lost)?;
         for piece in pieces {
-            self.sender.chunk(Bytes::copy_from_slice(piece)).await.map_err(lost)?;
+            let staged = self.sender.stage(&[piece]);
+            self.sender.chunk(staged).await.map_err(lost)?;
         }
         self.sender.end().map_err(lost)
     }
@@ -218,6 +267,19 @@ impl Replies {
             Body::Rejected { reason, .. } | Body::Refused(reason) => Err(ClientError::Rejected(reason)),
             other => Ok(other),
         }
+    }
+
+    /// Passes a reply's payload to `consume`. See [`FrameReceiver::with_payload`].
+    pub(super) async fn with_payload<T>(
+        &mut self,
+        bytes: usize,
+        buffer: &mut Vec<u8>,
+        consume: impl FnOnce(&[u8]) -> T,
+    ) -> Result<T, ClientError> {
+        self.receiver
+            .with_payload(bytes, buffer, consume)
+            .await
+            .map_err(|error| ClientError::lost(self.shard, error))
     }
 
     /// Reads the next bytes of a reply's payload.

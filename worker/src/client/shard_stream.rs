@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use rkyv::util::AlignedVec;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::timeout;
@@ -210,6 +210,9 @@ async fn connect_all(
     silence: Duration,
 ) -> Result<(Vec<Connection>, Vec<ShardStream>), ClientError> {
     let (connections, of_shards) = session.connect_to_servers(endpoint, placement.shards(), within).await?;
+    if session.plan.uses_shared_memory() {
+        join_all(connections.iter().map(Connection::accept_shared_memory)).await;
+    }
     let links = (0..).map(ShardId).zip(&of_shards);
     let (envelope, codecs) = (session.envelope, session.plan.codecs);
     let links =

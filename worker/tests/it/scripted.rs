@@ -34,6 +34,7 @@ pub(crate) fn plan(shards: u32) -> Plan {
         format: FORMAT,
         aggregation: Default::default(),
         study: None,
+        topology: Default::default(),
         name: "scripted".into(),
         seed: 1,
         mode: Mode::Sync { backup: 1 },

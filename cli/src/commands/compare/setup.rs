@@ -67,7 +67,7 @@ impl Setup {
         for Group { conditions, .. } in &self.groups {
             for &mode in conditions.modes() {
                 let mut config = conditions.config(mode, conditions.untuned_lr(mode)?)?;
-                config.slots = cluster.slots();
+                config.nodes = cluster.nodes();
                 cluster.check(config.settings.cluster.workers, config.servers_max())?;
             }
         }
@@ -101,7 +101,7 @@ impl Setup {
         seed: u64,
     ) -> Experiment {
         config.settings.optimization.seed = seed;
-        config.slots = self.cluster.iter().flat_map(|cluster| cluster.slots()).collect();
+        config.nodes = self.cluster.iter().flat_map(|cluster| cluster.nodes()).collect();
         let directory = self.out.join(parent).join(file_name(&format!("{}-{seed}{}", name.head, name.tail)));
         Experiment {
             directory,

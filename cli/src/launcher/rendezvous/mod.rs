@@ -3,6 +3,7 @@
 mod node;
 pub(crate) mod notices;
 mod rank;
+pub(crate) mod registration;
 pub(crate) mod shared;
 
 pub(crate) use node::{Node, Rendezvous};

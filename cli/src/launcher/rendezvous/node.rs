@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use windlass_common::exit::Exit;
 use windlass_common::ids::{ServerId, WorkerId};
-use windlass_common::plan::Plan;
+use windlass_common::plan::{Plan, Topology};
 use windlass_transport::{CONGESTION_CONTROL_VARIABLE, CongestionControl, Identity, Role, is_local, notices};
 
 use super::rank::{LocalRank, Rank};
@@ -151,7 +151,7 @@ impl Node {
                 Identity::load(&find_identity(identities, Role::Observer)?).or_exit(Exit::Input)?
             }
         };
-        let spec = self.spec(directory, cluster.servers)?;
+        let spec = self.spec(directory, cluster.servers, &plan.topology)?;
         Ok((NodeSpec { coordinator: String::new(), data: Some(plan.data.path.clone()), ..spec }, observer))
     }
 
@@ -161,9 +161,11 @@ impl Node {
     }
 
     /// The processes of this rank.
-    pub(crate) fn spec(&self, directory: &Path, servers: u32) -> Outcome<NodeSpec> {
+    pub(crate) fn spec(&self, directory: &Path, servers: u32, topology: &Topology) -> Outcome<NodeSpec> {
         let (rank, beside_workers) = (self.rank.rank, servers.saturating_sub(self.server_nodes));
-        let server = (rank < beside_workers).then_some(Role::Server(ServerId(rank)));
+        let server = Some(topology.server_next_to(WorkerId(rank)))
+            .filter(|server| server.0 < beside_workers)
+            .map(Role::Server);
         let roles = Vec::from_iter(server.into_iter().chain([self.main_role()]));
         let (port, coordinator) = match &self.rendezvous {
             Rendezvous::Directory { .. } => (0, directory.join(COORDINATOR_FILE).display().to_string()),
@@ -248,7 +250,7 @@ mod tests {
     #[test]
     fn ranks_meet_in_the_directory_or_at_an_address() {
         let run = Path::new("/runs/a");
-        let spec = node(2, None, &[], Some("node7")).spec(run, 2).unwrap();
+        let spec = node(2, None, &[], Some("node7")).spec(run, 2, &Topology::default()).unwrap();
         assert_eq!(spec.roles, [Role::Worker(WorkerId(2))]);
         assert_eq!(
             (spec.coordinator.as_str(), spec.listen.to_string().as_str()),
@@ -263,12 +265,14 @@ mod tests {
             authority.issue(*role).unwrap().save(file).unwrap();
         }
         for paths in [files.to_vec(), vec![directory.path().to_owned()]] {
-            let spec = node(1, Some("192.0.2.7:7171"), &paths, None).spec(run, 2).unwrap();
+            let spec =
+                node(1, Some("192.0.2.7:7171"), &paths, None).spec(run, 2, &Topology::default()).unwrap();
             assert_eq!(
                 (&spec.roles[..], spec.coordinator.as_str(), spec.listen.port()),
                 (&roles[..], "192.0.2.7:7171", 7171)
             );
-            let missing = node(3, Some("192.0.2.7:7171"), &paths, None).spec(run, 2).unwrap_err();
+            let missing =
+                node(3, Some("192.0.2.7:7171"), &paths, None).spec(run, 2, &Topology::default()).unwrap_err();
             assert!(missing.exit == Exit::Usage && missing.to_string().contains("--identity worker-3.pem"));
         }
         assert!(Rendezvous::new(Some("node0"), &[], None).is_err());
@@ -277,8 +281,9 @@ mod tests {
     #[test]
     fn server_nodes_follow_the_first_workers_and_precede_those_that_join_later() {
         let roles = |rank| {
-            let spec =
-                Node { server_nodes: 2, ..node(rank, None, &[], None) }.spec(Path::new("run"), 3).unwrap();
+            let spec = Node { server_nodes: 2, ..node(rank, None, &[], None) }
+                .spec(Path::new("run"), 3, &Topology::default())
+                .unwrap();
             Vec::from_iter(spec.roles.iter().map(Role::to_string)).join(" and ")
         };
         assert_eq!(

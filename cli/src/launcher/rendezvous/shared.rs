@@ -147,7 +147,7 @@ pub(crate) async fn wait_for_rollback(run: &Path) {
 }
 
 /// A network file system may cache the absence of a file for a minute. Listing the directory clears that.
-fn refresh(directory: &Path) {
+pub(super) fn refresh(directory: &Path) {
     let _ = fs::read_dir(directory).map(Iterator::count);
 }
 

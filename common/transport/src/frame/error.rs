@@ -30,6 +30,14 @@ impl fmt::Display for FramePart {
 /// Why a frame could not be sent or read. The stream is of no use afterwards.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
+    /// The peer referred to shared memory that it has not written.
+    #[error("the peer announced {bytes} bytes at page {page} of the shared memory, but did not write them")]
+    SharedMemory {
+        /// The first page.
+        page: u32,
+        /// The length.
+        bytes: usize,
+    },
     /// The stream does not carry frames.
     #[error("a frame begins with the bytes {found:02x?} instead of \"WNDL\"")]
     Magic {

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::error::FrameError;
+use crate::shared_memory::{RecordReader, WindowSlot};
 
 /// The most bytes that may wait for a gap to be filled, which is 14 round trips of 150 ms at 1 Gbit/s. Flow control
 /// does not limit them, since quinn considers them read.
@@ -21,15 +22,29 @@ pub(crate) struct OrderedStream {
     stream: quinn::RecvStream,
     /// `None` if quinn orders the bytes, as it does for the few, large packets within a node.
     reassembly: Option<Reassembly>,
+    records: RecordReader,
 }
 
 impl OrderedStream {
-    pub(crate) fn new(stream: quinn::RecvStream, is_local: bool) -> Self {
-        Self { stream, reassembly: (!is_local).then(Reassembly::default) }
+    pub(crate) fn new(stream: quinn::RecvStream, is_local: bool, window: &WindowSlot) -> Self {
+        let records = RecordReader::new(window, stream.id());
+        Self { stream, reassembly: (!is_local).then(Reassembly::default), records }
     }
 
     /// The next bytes, or none at the end of the stream. The future may be dropped without losing any.
     pub(super) async fn next(&mut self) -> Result<Bytes, FrameError> {
+        loop {
+            if let Some(bytes) = self.records.pop()? {
+                return Ok(bytes);
+            }
+            match self.next_from_quic().await? {
+                end if end.is_empty() => return Ok(end),
+                bytes => self.records.push(bytes),
+            }
+        }
+    }
+
+    async fn next_from_quic(&mut self) -> Result<Bytes, FrameError> {
         loop {
             if let Some(bytes) = self.reassembly.as_mut().and_then(Reassembly::pop) {
                 return Ok(bytes);

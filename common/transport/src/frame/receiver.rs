@@ -1,5 +1,6 @@
 //! Reads frames.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -163,6 +164,61 @@ impl FrameReceiver {
         self.read(into, false).await
     }
 
+    /// Passes the next `bytes` of payload to `consume` once all have arrived. If they arrive in one piece, as they
+    /// usually do in shared memory, they are not copied. Otherwise they are collected in `buffer`.
+    ///
+    /// A faulty peer can change shared memory meanwhile, so `consume` must only copy the bytes or read them as numbers.
+    ///
+    /// # Errors
+    /// As [`payload`](Self::payload).
+    pub async fn with_payload<T>(
+        &mut self,
+        bytes: usize,
+        buffer: &mut Vec<u8>,
+        consume: impl FnOnce(&[u8]) -> T,
+    ) -> Result<T, FrameError> {
+        if bytes > 0 && self.form == Form::Whole && !self.link.down.has_rate() {
+            self.begin_payload()?;
+            self.payload_comes(0, bytes).await?;
+            if self.held.len() >= bytes {
+                let consumed = consume(&self.held[..bytes]);
+                leave(&mut self.held, bytes);
+                self.came(bytes).await;
+                self.end_payload(bytes);
+                return Ok(consumed);
+            }
+            self.end_payload(0);
+        }
+        buffer.clear();
+        self.payload_pieces(bytes, |piece| buffer.extend_from_slice(piece)).await?;
+        Ok(consume(buffer))
+    }
+
+    /// Passes the next `bytes` of payload to `copy`, piece by piece as they arrive.
+    ///
+    /// # Errors
+    /// As [`payload`](Self::payload).
+    pub async fn payload_pieces(
+        &mut self,
+        bytes: usize,
+        mut copy: impl FnMut(&[u8]),
+    ) -> Result<(), FrameError> {
+        const ZEROS: [u8; 1024] = [0; 1024];
+        let form = self.form;
+        self.visit(bytes, |range, sent| {
+            match sent {
+                Some(piece) => copy(piece),
+                None if form == Form::Changes => return Err(FrameError::Lacking),
+                None => range
+                    .clone()
+                    .step_by(ZEROS.len())
+                    .for_each(|at| copy(&ZEROS[..ZEROS.len().min(range.end - at)])),
+            }
+            Ok(())
+        })
+        .await
+    }
+
     /// Reads the next bytes of payload over the values that the peer knows to be there. The peer leaves out
     /// those that have not changed.
     ///
@@ -173,28 +229,17 @@ impl FrameReceiver {
     }
 
     async fn read(&mut self, into: &mut [u8], is_there: bool) -> Result<(), FrameError> {
-        self.begin_payload()?;
-        let (mut filled, expected) = (0, into.len());
-        while filled < expected {
-            filled += match self.ahead(filled, expected).await? {
-                Ahead::Bytes(bytes) => {
-                    self.payload_comes(filled, expected).await?;
-                    let read = take(&mut self.held, &mut into[filled..filled + bytes]);
-                    self.came(read).await;
-                    read
-                }
-                Ahead::Gap(gap) => {
-                    match self.form {
-                        Form::Changes if !is_there => return Err(FrameError::Lacking),
-                        Form::Changes => {}
-                        Form::Whole | Form::WithoutZeros => into[filled..filled + gap].fill(0),
-                    }
-                    gap
-                }
-            };
-        }
-        self.end_payload(filled);
-        Ok(())
+        let form = self.form;
+        self.visit(into.len(), |range, sent| {
+            match (sent, form) {
+                (Some(piece), _) => into[range].copy_from_slice(piece),
+                (None, Form::Changes) if !is_there => return Err(FrameError::Lacking),
+                (None, Form::Changes) => {}
+                (None, Form::Whole | Form::WithoutZeros) => into[range].fill(0),
+            }
+            Ok(())
+        })
+        .await
     }
 
     /// Reads and discards the next `bytes` of payload. Otherwise as [`payload`](Self::payload).
@@ -202,21 +247,31 @@ impl FrameReceiver {
     /// # Errors
     /// As [`payload`](Self::payload).
     pub async fn skip_payload(&mut self, bytes: usize) -> Result<(), FrameError> {
+        self.visit(bytes, |_, _| Ok(())).await
+    }
+
+    /// Calls `visitor` for each range of the next `bytes` of payload, with its content, or with `None` for a gap.
+    async fn visit(
+        &mut self,
+        bytes: usize,
+        mut visitor: impl FnMut(Range<usize>, Option<&[u8]>) -> Result<(), FrameError>,
+    ) -> Result<(), FrameError> {
         self.begin_payload()?;
-        let mut skipped = 0;
-        while skipped < bytes {
-            skipped += match self.ahead(skipped, bytes).await? {
+        let mut position = 0;
+        while position < bytes {
+            position += match self.ahead(position, bytes).await? {
                 Ahead::Bytes(piece) => {
-                    self.payload_comes(skipped, bytes).await?;
+                    self.payload_comes(position, bytes).await?;
                     let read = piece.min(self.held.len());
+                    visitor(position..position + read, Some(&self.held[..read]))?;
                     leave(&mut self.held, read);
                     self.came(read).await;
                     read
                 }
-                Ahead::Gap(gap) => gap,
+                Ahead::Gap(gap) => visitor(position..position + gap, None).map(|()| gap)?,
             };
         }
-        self.end_payload(skipped);
+        self.end_payload(position);
         Ok(())
     }
 

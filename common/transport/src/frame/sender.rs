@@ -14,6 +14,7 @@ use super::prefix::{FRAME_VERSION, Form, MAGIC, PREFIX_BYTES};
 use crate::meter::Counters;
 use crate::pacing::Link;
 use crate::priority::Priority;
+use crate::shared_memory::{RecordWriter, WindowSlot};
 use crate::turns::Turns;
 
 /// Bytes allocated at a time for prefixes and headers.
@@ -23,6 +24,8 @@ const SCRATCH_BYTES: usize = 4096;
 #[derive(Debug)]
 pub struct FrameSender {
     stream: quinn::SendStream,
+    /// `None` if the connection had no shared memory when the stream was opened.
+    records: Option<RecordWriter>,
     counters: Arc<Counters>,
     link: Arc<Link>,
     turns: Arc<Turns>,
@@ -45,8 +48,10 @@ impl FrameSender {
         counters: Arc<Counters>,
         link: Arc<Link>,
         turns: Arc<Turns>,
+        window: &WindowSlot,
     ) -> Self {
         Self {
+            records: RecordWriter::new(window, stream.id()),
             stream,
             counters,
             link,
@@ -112,6 +117,15 @@ impl FrameSender {
         self.write_out().await?;
         self.count(payload_bytes);
         Ok(())
+    }
+
+    /// Copies a payload that the caller is about to overwrite, straight into shared memory if possible. The result
+    /// must be the payload of the next [`send`](Self::send) or [`chunk`](Self::chunk).
+    #[must_use]
+    pub fn stage(&mut self, parts: &[&[u8]]) -> Bytes {
+        let is_shared =
+            !self.leaves_out_zeros && self.records.as_mut().is_some_and(|records| records.stage(parts));
+        if is_shared { Bytes::new() } else { parts.concat().into() }
     }
 
     /// Sends one frame with a payload whose gaps the reader has already. Otherwise as [`send`](Self::send).
@@ -206,7 +220,8 @@ impl FrameSender {
         }
         self.chunks.push(self.scratch.split().freeze());
         self.chunks.extend(payload.into_iter().filter(|chunk| !chunk.is_empty()));
-        self.chunks[1..].iter().map(|chunk| chunk.len() as u64).sum()
+        let staged = self.records.as_ref().map_or(0, RecordWriter::staged_bytes);
+        (staged + self.chunks[1..].iter().map(Bytes::len).sum::<usize>()) as u64
     }
 
     /// The same for a sparse payload. Its gaps count.
@@ -223,7 +238,9 @@ impl FrameSender {
         self.interrupted = true;
         let up = &self.link.up;
         let turn = (&*self.turns, self.is_urgent.load(Ordering::Relaxed));
-        if up.has_rate() {
+        if let Some(records) = &mut self.records {
+            write_records(&mut self.stream, turn, self.patience, records, &mut self.chunks).await?;
+        } else if up.has_rate() {
             let mut unreserved: usize = self.chunks.iter().map(Bytes::len).sum();
             let (mut reserved, mut reserved_until) = (0, None);
             for chunk in &mut self.chunks {
@@ -280,13 +297,49 @@ impl FrameSender {
     /// # Errors
     /// At the deadline, or when the peer gave the stream up or the connection ended.
     pub async fn received(&mut self, within: Duration) -> Result<(), FrameError> {
-        match timeout(within, self.stream.stopped()).await {
-            Err(_) => Err(FrameError::Unconfirmed { within }),
-            Ok(Ok(None)) => Ok(()),
-            Ok(Ok(Some(code))) => Err(FrameError::Abandoned { code: code.into_inner() }),
-            Ok(Err(quinn::StoppedError::ConnectionLost(lost))) => Err(FrameError::Lost(lost.into())),
-            Ok(Err(quinn::StoppedError::ZeroRttRejected)) => Err(FrameError::Finished),
+        check_stopped(
+            timeout(within, self.stream.stopped()).await.map_err(|_| FrameError::Unconfirmed { within })?,
+        )
+    }
+}
+
+/// As [`write()`], with the payload in shared memory. The first chunk holds the prefix and the header.
+async fn write_records(
+    stream: &mut quinn::SendStream,
+    turn: (&Turns, bool),
+    patience: Option<Duration>,
+    records: &mut RecordWriter,
+    mut chunks: &mut [Bytes],
+) -> Result<(), FrameError> {
+    records.begin(chunks.split_off_first_mut().map(std::mem::take).unwrap_or_default());
+    loop {
+        records.take_batch(&mut chunks);
+        if !records.try_output() {
+            write(stream, turn, patience, &mut records.output).await?;
+            records.output.clear();
+            let waiting = async {
+                tokio::select! {
+                    () = records.output_when_possible() => Ok(()),
+                    stopped = stream.stopped() => check_stopped(stopped).and(Err(FrameError::Finished)),
+                }
+            };
+            patient(patience, None, waiting, |within| FrameError::NotTaken { within }).await?;
         }
+        write(stream, turn, patience, &mut records.output).await?;
+        records.output.clear();
+        if chunks.is_empty() {
+            return Ok(());
+        }
+    }
+}
+
+/// Succeeds if a stream has stopped because the peer has received all of it.
+fn check_stopped(stopped: Result<Option<quinn::VarInt>, quinn::StoppedError>) -> Result<(), FrameError> {
+    match stopped {
+        Ok(None) => Ok(()),
+        Ok(Some(code)) => Err(FrameError::Abandoned { code: code.into_inner() }),
+        Err(quinn::StoppedError::ConnectionLost(lost)) => Err(FrameError::Lost(lost.into())),
+        Err(quinn::StoppedError::ZeroRttRejected) => Err(FrameError::Finished),
     }
 }
 

@@ -8,6 +8,8 @@ mod gaps;
 mod handshake;
 mod identity;
 mod peer_sockets;
+#[cfg(target_os = "linux")]
+mod shared_memory;
 mod silence;
 mod support;
 mod virtual_time;

@@ -7,10 +7,10 @@ use windlass_common::blob::Blob;
 use windlass_common::codec::Codec;
 use windlass_common::ids::WorkerId;
 use windlass_common::kernels::elementwise::{self, Element, Reduction};
-use windlass_common::kernels::reduce::mean_by_weight;
-use windlass_common::wire::{Chunk, Reject};
+use windlass_common::plan::Codecs;
+use windlass_common::wire::{Chunk, Operation, Reject, Segment};
 
-use super::Contribution;
+use super::{Contribution, sum};
 
 /// Splits the payload of a checked chunk into its decoded elements and its opaque bytes. Elements in f32 are not
 /// copied.
@@ -39,37 +39,59 @@ pub(crate) fn decode(chunk: &Chunk, payload: Blob, codec: Codec) -> Result<(Arc<
     Ok((Arc::new(elements), opaque.into()))
 }
 
+/// The result of a complete chunk, or `None` if a contribution is flagged as not finite. It consumes their elements.
+/// `nodes` has the node of each worker, or is empty if they are added in order of rank.
+pub(super) fn reduce(
+    contributions: &mut BTreeMap<WorkerId, Contribution>,
+    nodes: &[u32],
+    codecs: Codecs,
+) -> Option<Blob> {
+    let first = &contributions.values().next()?.chunk;
+    let (operation, (len, _)) = (&first.call.operation, sum::size_and_weight(first));
+    let (codec, is_summable) = (operation.codecs(codecs).pull, operation.summable_elements().is_some());
+    let total: f64 = contributions.values().map(|own| sum::size_and_weight(&own.chunk).1).sum();
+    let divisor = match *operation {
+        Operation::Combine { element: Element::F32, reduction: Reduction::Sum, .. } => None,
+        Operation::Combine { element: Element::F32, reduction: Reduction::Mean, .. } => Some(total as f32),
+        Operation::Combine { element, reduction, .. } => {
+            return Some(tensors(contributions, element, reduction));
+        }
+        _ => Some(total as f32),
+    };
+    if contributions.values().any(|own| own.chunk.weight > 0.0 && !own.chunk.is_finite) {
+        return None;
+    }
+    let result = if is_summable && !nodes.is_empty() {
+        sum::add(sum::take_node_terms(contributions, nodes, len), len, divisor)
+    } else {
+        match <[_; 1]>::try_from(sum::take_terms(contributions.values_mut())) {
+            // Multiplying by the weight and dividing by it would round twice.
+            Ok([(only, _)]) => sum::add(vec![(only, 1.0)], len, None),
+            Err(terms) => sum::add(terms, len, divisor),
+        }
+    };
+    let segments = &contributions.values().next()?.chunk.segments;
+    Some(encode(result.unwrap_or_else(|| vec![0.0; len]), segments, codec))
+}
+
 /// The reduction of the members' opaque bytes, which have equal lengths, in order of rank.
-pub(super) fn tensors(
-    contributions: &BTreeMap<WorkerId, Contribution>,
-    element: Element,
-    reduction: Reduction,
-) -> Blob {
+fn tensors(contributions: &BTreeMap<WorkerId, Contribution>, element: Element, reduction: Reduction) -> Blob {
     let tensors = Vec::from_iter(contributions.values().map(|own| &*own.opaque));
     let len = tensors.first().map_or(0, |first| first.len());
     Blob::filled(len, |out| elementwise::reduce(element, reduction, &tensors, out))
 }
 
-/// The weighted mean in order of rank, encoded segment by segment; `None` if a contribution is flagged as not finite.
-pub(super) fn mean(contributions: &BTreeMap<WorkerId, Contribution>, codec: Codec) -> Option<Blob> {
-    let first = &contributions.values().next()?.chunk;
-    let len = first.elements() as usize;
-    let counted = || contributions.values().filter(|own| own.chunk.weight > 0.0);
-    if counted().any(|own| !own.chunk.is_finite) {
-        return None;
-    }
-    let terms: Vec<(&[f32], f64)> = counted().map(|own| (&own.elements[..len], own.chunk.weight)).collect();
-    let mut mean = vec![0.0; len];
-    mean_by_weight(&terms, &mut mean);
+fn encode(mean: Vec<f32>, segments: &[Segment], codec: Codec) -> Blob {
     if codec == Codec::F32 {
-        return Some(Blob::from_words(mean, 4 * len));
+        let bytes = 4 * mean.len();
+        return Blob::from_words(mean, bytes);
     }
     let (mut encoded, mut segment_bytes, mut rest) = (Vec::new(), Vec::new(), &mean[..]);
-    for segment in &first.segments {
+    for segment in segments {
         let (elements, later) = rest.split_at(segment.elements as usize);
         codec.encode_alone(elements, &mut segment_bytes);
         encoded.extend_from_slice(&segment_bytes);
         rest = later;
     }
-    Some(encoded[..].into())
+    encoded[..].into()
 }

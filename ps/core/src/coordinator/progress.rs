@@ -129,6 +129,8 @@ impl Progress {
                 wire_down: sum(|m| m.wire_down),
                 shards_us: sum(|m| m.shards_us),
                 published: sum(|m| m.published),
+                shared_memory: sum(|m| m.shared_memory),
+                node_sums: sum(|m| m.node_sums),
             },
             workers: Vec::new(),
             shards: Vec::new(),

@@ -1,13 +1,14 @@
 //! Passes the chunks of collective calls to their groups, and tells the groups which members are still there.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use windlass_common::blob::Blob;
 use windlass_common::ids::{GroupId, Step, WorkerId};
-use windlass_common::wire::{Chunk, Operation, Reject, Wait};
+use windlass_common::wire::{Chunk, Envelope, NodeSum, Operation, Reject, Wait};
 
 use super::{Effect, Reply, ScriptRequest, ScriptRequestKind, Shard, rows};
-use crate::collective::{self, Contribution, GroupCalls, Presence};
+use crate::collective::{self, Contribution, GroupCalls, PartialSum, Presence};
 use crate::ledger::Ledger;
 use crate::store::PushedGradient;
 use crate::{SessionId, Time};
@@ -26,6 +27,9 @@ impl<B: PushedGradient> Shard<B> {
                     out.push(Effect::Reply { session, reply: Reply::CallFailed { call, reason } });
                 }
                 Ok(())
+            }
+            ScriptRequestKind::NodeSum(sum, payload) => {
+                self.node_sum(now, session, from, (sum, payload), out)
             }
             ScriptRequestKind::Upload(upload) => self.upload(session, from.worker, upload, out),
             ScriptRequestKind::Lookup(step, request) => self
@@ -54,9 +58,66 @@ impl<B: PushedGradient> Shard<B> {
         (chunk, payload): (Chunk, Blob),
         out: &mut Vec<Effect>,
     ) -> Result<(), Reject> {
-        let invalid = |reason| Reject::InvalidCall { reason };
         chunk.check(worker, self.shape.codecs).map_err(invalid)?;
-        let (call, group, index) = (&chunk.call, chunk.call.group.id, chunk.index);
+        let (group, index, codec) =
+            (chunk.call.group.id, chunk.index, chunk.call.operation.codecs(self.shape.codecs).push);
+        let (elements, opaque) = collective::decode(&chunk, payload, codec)?;
+        let (partial_sum, sessions) = (None, vec![session]);
+        self.contribute(
+            worker,
+            Contribution { chunk, elements, opaque, partial_sum, sessions, arrived: now },
+            out,
+        )?;
+        self.complete_chunk(now, group, index, out);
+        Ok(())
+    }
+
+    /// Counts a node's sum as one contribution of each of its workers.
+    fn node_sum(
+        &mut self,
+        now: Time,
+        session: SessionId,
+        from: Envelope,
+        (sum, payload): (NodeSum, Blob),
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Reject> {
+        sum.check(self.shape.codecs).map_err(invalid)?;
+        if self.summed_nodes.is_empty() || sum.payload_bytes() != payload.len() as u64 {
+            return Err(invalid("a node's sum does not fit the plan or its payload".into()));
+        }
+        let (.., first) = &sum.chunks[0];
+        let (group, index, mut notes) =
+            (first.call.group.id, first.index, &payload[sum.sum_bytes() as usize..]);
+        let members = Vec::from_iter(sum.chunks.iter().map(|&(worker, ..)| worker));
+        let added = sum.chunks.into_iter().try_for_each(|(worker, incarnation, chunk)| {
+            self.hear(from.run, from.lineage, worker, incarnation)?;
+            let contribution = Contribution {
+                opaque: notes.split_off(..chunk.note_bytes()).unwrap_or_default().into(),
+                chunk,
+                elements: Arc::default(),
+                partial_sum: Some(PartialSum {
+                    members: members.clone(),
+                    elements: Arc::clone(payload.words()),
+                }),
+                sessions: vec![session],
+                arrived: now,
+            };
+            self.contribute(worker, contribution, out)
+        });
+        // The result can reuse this memory only if nothing else refers to it.
+        drop(payload);
+        self.complete_chunk(now, group, index, out);
+        added
+    }
+
+    fn contribute(
+        &mut self,
+        worker: WorkerId,
+        contribution: Contribution,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Reject> {
+        let chunk = &contribution.chunk;
+        let (call, group) = (&chunk.call, chunk.call.group.id);
         // Calls are neither replicated nor part of a cut. They are safe only where every failure rolls back.
         if call.operation == Operation::UpdateRows && (self.averaging.is_none() || group != GroupId::WORLD) {
             return Err(invalid(
@@ -71,12 +132,11 @@ impl<B: PushedGradient> Shard<B> {
         if self.groups.len() >= GROUPS_MAX && !self.groups.contains_key(&group) {
             return Err(invalid(format!("the limit of {GROUPS_MAX} groups is reached")));
         }
-        let codec = call.operation.codecs(self.shape.codecs).push;
-        let (elements, opaque) = collective::decode(&chunk, payload, codec)?;
-        let contribution = Contribution { chunk, elements, opaque, sessions: vec![session], arrived: now };
-        self.groups.entry(group).or_default().add(worker, contribution, out)?;
-        self.complete_chunk(now, group, index, out);
-        Ok(())
+        self.groups.entry(group).or_insert_with(|| GroupCalls::new(&self.summed_nodes)).add(
+            worker,
+            contribution,
+            out,
+        )
     }
 
     /// Answers every chunk that no longer waits, after the members or their states have changed.
@@ -138,6 +198,10 @@ impl<B: PushedGradient> Shard<B> {
     pub fn call_bytes(&self) -> u64 {
         self.groups.values().map(GroupCalls::bytes).sum()
     }
+}
+
+fn invalid(reason: String) -> Reject {
+    Reject::InvalidCall { reason }
 }
 
 fn presence<'a>(

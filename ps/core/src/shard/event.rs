@@ -7,8 +7,8 @@ use windlass_common::ids::{
     WorkerId,
 };
 use windlass_common::wire::{
-    CallId, Chunk, ChunkResult, Envelope, Fetch, Order, Outcome, PublicationId, Pull, Push, Record, Reject,
-    Report, Resume, RowRequest, Wait, WorkCounts,
+    CallId, Chunk, ChunkResult, Envelope, Fetch, NodeSum, Order, Outcome, PublicationId, Pull, Push, Record,
+    Reject, Report, Resume, RowRequest, Wait, WorkCounts,
 };
 
 use crate::SessionId;
@@ -89,6 +89,8 @@ pub struct ScriptRequest {
 pub enum ScriptRequestKind {
     /// A chunk of a collective call, with its payload.
     Chunk(Box<Chunk>, Blob),
+    /// The sum of a node's chunks, which its server sends in the name of the first worker.
+    NodeSum(NodeSum, Blob),
     /// The shard's part of a publication.
     Upload(Upload),
     /// The current parameters and the script's state.

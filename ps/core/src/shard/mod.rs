@@ -125,6 +125,8 @@ pub struct Shard<B> {
     stage: Stage,
     /// The collective calls of this stage.
     groups: BTreeMap<GroupId, GroupCalls>,
+    /// The node of each worker, if those calls add up each node's contributions first.
+    summed_nodes: Arc<[u32]>,
     /// When the workers that wait in calls were last notified.
     notified: Time,
     publications: Publications,
@@ -258,6 +260,7 @@ impl<B: PushedGradient> Shard<B> {
             shards: placement.shards(),
             stage: Stage(0),
             groups: BTreeMap::new(),
+            summed_nodes: plan.summed_nodes().unwrap_or_default().into(),
             notified: Time(0),
             publications: Publications::default(),
             averaging: None,

@@ -1,9 +1,11 @@
 //! The script of an averaging run, which compares every result with the oracle's.
 
+use windlass_common::blob::bytes_of_floats;
 use windlass_common::ids::{Stage, WorkerId};
+use windlass_common::kernels::elementwise::{Element, Reduction};
 use windlass_common::plan::Every;
 use windlass_common::wire::{CallWork, Reject, Signals};
-use windlass_worker_core::collective::{Collective, Compressor, Gathered, InPlace, Reduce};
+use windlass_worker_core::collective::{Collective, Compressor, Gathered, InPlace, Reduce, Tensors};
 
 use super::client::Client;
 use super::oracle::{Action, Operation, Oracle};
@@ -137,13 +139,23 @@ async fn perform(client: &mut Client<'_>, oracle: &Oracle, index: usize, compres
             (gathered, inputs.iter().map(|bytes| if receives { bytes.clone() } else { Vec::new() }).collect())
         }
         Action::Message(bytes) if rank == first || rank == last => {
-            let context = client.context(Some([first, last]), "sending");
+            let context = client.context(Some(&[first, last]), "sending");
             let call = Collective::gather(context, if rank == first { bytes } else { &[] }, Some(vec![last]));
             let received = client.call(call).await.expect("the calls match").contributions.remove(0).1;
             assert_eq!(received, if rank == last { &bytes[..] } else { &[] });
             return client.count("script messages");
         }
         Action::Message(_) => return,
+        Action::Sum { members, inputs, sum } => {
+            let Some(place) = members.iter().position(|&member| member == rank) else { return };
+            let (context, mut data) =
+                (client.context(Some(members), "adding"), bytes_of_floats(&inputs[place].0).to_vec());
+            let tensors =
+                Tensors::Combine { data: &mut data, element: Element::F32, reduction: Reduction::Sum };
+            client.call(Collective::tensors(context, tensors, None)).await.expect("the calls match");
+            assert!(data == bytes_of_floats(sum), "the sum of operation {index} on {rank}");
+            return client.count("script all-reduces in subgroups");
+        }
         Action::Mismatch { elements } => {
             let mut out = vec![0.0; if rank == last { 700 } else { *elements }];
             let (zeros, context) = (out.clone(), client.context(None, "averaging"));

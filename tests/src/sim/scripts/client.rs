@@ -9,7 +9,7 @@ use std::task::Poll;
 
 use windlass_common::blob::{Blob, even_part};
 use windlass_common::embedding::Tables;
-use windlass_common::ids::{ClientId, GroupId, ShardId, Stage, Step, WorkerId};
+use windlass_common::ids::{ClientId, GroupId, ServerId, ShardId, Stage, Step, WorkerId};
 use windlass_common::slice_map::SliceMap;
 use windlass_common::wire::{
     self, Answer, Body, CallId, Envelope, Fetch, Group, OnFinished, Question, Reject, Signals, StageInfo,
@@ -17,11 +17,13 @@ use windlass_common::wire::{
 };
 use windlass_ps_core::SessionId;
 use windlass_ps_core::coordinator;
+use windlass_ps_core::node_sums::Summand;
 use windlass_ps_core::shard::{self, Reply, Request, ScriptRequest, ScriptRequestKind, ScriptState, Upload};
 use windlass_worker_core::collective::{Collective, Context, Gathered, Piece};
 use windlass_worker_core::{self as core, AckPolicy, Work, Worker};
 
 use super::config::Config;
+use super::node_sums::SumKey;
 use crate::sim::Counts;
 
 /// What reaches a worker.
@@ -37,6 +39,7 @@ pub(super) enum Incoming {
 pub(super) enum Outgoing {
     Control(coordinator::Event),
     Shard(ShardId, SessionId, shard::Event<Vec<f32>>),
+    Summand(SumKey, Box<Summand>),
 }
 
 /// The messages of one process.
@@ -163,14 +166,14 @@ impl<'a> Client<'a> {
     }
 
     /// The context of the next call of the world group, or of a group of these members.
-    pub(super) fn context(&mut self, members: Option<[WorkerId; 2]>, tag: &str) -> Context {
+    pub(super) fn context(&mut self, members: Option<&[WorkerId]>, tag: &str) -> Context {
         let group = match members {
             None => {
                 Group { id: GroupId::WORLD, members: self.stage.world.clone(), on_finished: OnFinished::Skip }
             }
-            Some([a, b]) => Group {
-                id: GroupId((4 * a.0 + b.0).into()),
-                members: vec![a, b],
+            Some(members) => Group {
+                id: GroupId(members.iter().map(|member| 1 << member.0).sum()),
+                members: members.to_vec(),
                 on_finished: OnFinished::Fail,
             },
         };
@@ -190,6 +193,39 @@ impl<'a> Client<'a> {
             codecs: plan.codecs,
             chunking,
             timeout_us: None,
+            node: self.summing().map(|(_, workers)| workers).unwrap_or_default(),
+        }
+    }
+
+    fn summing(&self) -> Option<(ServerId, Vec<WorkerId>)> {
+        self.config.plan.summing_server(self.rank).filter(|_| self.config.displaced != Some(self.rank))
+    }
+
+    /// Opens a stream to this node's server for each shard of another server.
+    fn open_sums(&self) -> BTreeMap<SessionId, SumKey> {
+        let (Some((server, _)), cluster) = (self.summing(), self.config.plan.cluster) else {
+            return BTreeMap::new();
+        };
+        let shards = (0..cluster.shards()).map(ShardId).filter(|&shard| cluster.server_of(shard) != server);
+        shards
+            .map(|shard| (self.notes.borrow_mut().session(), SumKey { server, shard, group: self.group }))
+            .collect()
+    }
+
+    fn send_chunks(&self, call: &mut Collective<'_>, sums: &BTreeMap<SessionId, SumKey>) {
+        let (summands, Envelope { worker, incarnation, .. }) =
+            (call.summands().map(<[_]>::to_vec), self.envelope);
+        for (shard, &direct) in (0..).map(ShardId).zip(&self.calls) {
+            while let Some((chunk, parts)) = call.next_chunk(shard, u32::MAX) {
+                let payload = Blob::concat(&parts);
+                match sums.iter().find(|(_, key)| key.shard == shard).zip(summands.clone()) {
+                    Some(((&session, &key), members)) => {
+                        let summand = Summand { session, worker, incarnation, members, chunk, payload };
+                        self.mailbox.borrow_mut().outgoing.push(Outgoing::Summand(key, Box::new(summand)));
+                    }
+                    None => self.request(shard, direct, ScriptRequestKind::Chunk(Box::new(chunk), payload)),
+                }
+            }
         }
     }
 
@@ -204,7 +240,7 @@ impl<'a> Client<'a> {
         pieces: Vec<Piece>,
         note: &[u8],
     ) -> Result<Gathered, Reject> {
-        let mut pieces = pieces.into_iter();
+        let (mut pieces, mut sums) = (pieces.into_iter(), self.open_sums());
         while !call.is_done() {
             if !call.is_supplied() {
                 let supplied = match pieces.next() {
@@ -213,15 +249,7 @@ impl<'a> Client<'a> {
                 };
                 supplied.expect("the input is as announced");
             }
-            for (shard, &session) in (0..).map(ShardId).zip(&self.calls) {
-                while let Some((chunk, payload)) = call.next_chunk(shard, u32::MAX) {
-                    self.request(
-                        shard,
-                        session,
-                        ScriptRequestKind::Chunk(Box::new(chunk), payload[..].into()),
-                    );
-                }
-            }
+            self.send_chunks(&mut call, &sums);
             if !call.is_supplied() {
                 if !(0..self.calls.len() as u32).any(|shard| call.has_in_flight(ShardId(shard))) {
                     continue;
@@ -230,17 +258,28 @@ impl<'a> Client<'a> {
             }
             match self.receive().await {
                 (_, Some(shard)) => call.resend(shard),
-                (Incoming::Reply(session, reply), _) if self.calls.contains(&session) => match reply {
-                    Reply::ChunkResult { result, payload } => {
-                        let payload = Vec::from_iter(payload.iter().flat_map(|blob| blob.iter().copied()));
-                        call.accept(&result, &payload).expect("a result fits its call");
+                (Incoming::Broken(session) | Incoming::Reply(session, Reply::CallFailed { .. }), _)
+                    if let Some(key) = sums.remove(&session) =>
+                {
+                    self.count("script sums sent again directly");
+                    call.resend(key.shard);
+                }
+                (Incoming::Reply(session, reply), _)
+                    if self.calls.contains(&session) || sums.contains_key(&session) =>
+                {
+                    match reply {
+                        Reply::ChunkResult { result, payload } => {
+                            let payload =
+                                Vec::from_iter(payload.iter().flat_map(|blob| blob.iter().copied()));
+                            call.accept(&result, &payload).expect("a result fits its call");
+                        }
+                        Reply::CallFailed { call: id, reason } if id == call.id() => return Err(reason),
+                        Reply::Rejected { reason, .. } => {
+                            panic!("a chunk of {} is rejected: {reason}", self.rank)
+                        }
+                        _ => {}
                     }
-                    Reply::CallFailed { call: id, reason } if id == call.id() => return Err(reason),
-                    Reply::Rejected { reason, .. } => {
-                        panic!("a chunk of {} is rejected: {reason}", self.rank)
-                    }
-                    _ => {}
-                },
+                }
                 _ => {}
             }
         }

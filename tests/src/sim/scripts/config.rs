@@ -3,6 +3,7 @@
 use std::fmt;
 
 use windlass_common::codec::Codec;
+use windlass_common::ids::WorkerId;
 use windlass_common::layout::{Initial, Variable};
 use windlass_common::plan::{
     Checkpoints, Clients, Cluster, Codecs, Data, Every, FORMAT, Fedavg, Hosting, Membership, Mode, Model,
@@ -30,6 +31,8 @@ pub struct Config {
     pub(super) kills: u32,
     /// Whether an observer asks for checkpoints.
     pub(super) requests_checkpoints: bool,
+    /// A worker that runs on another node than the plan says, as it may after a resume.
+    pub(super) displaced: Option<WorkerId>,
 }
 
 /// The random numbers of one part of a simulation. They do not overlap with those of the cluster of the same seed.
@@ -46,6 +49,29 @@ impl Config {
     pub fn drawn(seed: u64) -> Self {
         let rng = &mut rng(seed, 0);
         let (workers, is_averaging) = (1 + rng.below(4) as u32, rng.below(2) == 0);
+        Self::draw(seed, rng, workers, is_averaging)
+    }
+
+    /// An averaging run whose nodes add up their workers' chunks. Some nodes have one worker, or no server.
+    pub fn drawn_with_node_sums(seed: u64) -> Self {
+        let rng = &mut rng(seed, 1 << 50);
+        let layouts: [&[u32]; 6] =
+            [&[0, 1, 1], &[0, 0, 1, 1], &[0, 1, 0, 1], &[0, 1, 1, 1], &[0, 0, 1, 2, 2], &[0, 1, 0, 0, 1]];
+        let nodes = pick(rng, &layouts).to_vec();
+        let mut config = Self::draw(seed, rng, nodes.len() as u32, true);
+        let plan = &mut config.plan;
+        (plan.topology.nodes, plan.cluster.servers) = (nodes, 2 + rng.below(2) as u32);
+        plan.model = model(rng, plan.cluster.shards());
+        if rng.below(8) > 0 {
+            plan.codecs = Codecs::default();
+        }
+        plan.check().expect("a drawn plan is valid");
+        config.chunking.summed_from = Some(pick(rng, &[1, 65]));
+        config.displaced = (rng.below(8) == 0).then(|| WorkerId(rng.below(3) as u32));
+        config
+    }
+
+    fn draw(seed: u64, rng: &mut Rng, workers: u32, is_averaging: bool) -> Self {
         let mut plan = plan(seed, rng, workers);
         if is_averaging {
             let pulls = Vec::from_iter(pull_codecs().into_iter().filter(|codec| codec.is_for_values_alone()));
@@ -69,13 +95,14 @@ impl Config {
         let (elements, window) = (64 << rng.below(3), 1 + rng.below(8) as u32);
         Self {
             plan,
-            chunking: Chunking { elements, first_bytes: 16, bytes: 40, window },
+            chunking: Chunking { elements, first_bytes: 16, bytes: 40, window, summed_from: None },
             lengths: (0..=rng.below(3)).map(|_| training(rng)).collect(),
             publishes_midway: rng.below(3) == 0,
             breaks: pick(rng, &[0, 10, 60]),
             duplicates: pick(rng, &[0, 30, 200]),
             kills: pick(rng, &[0, 0, 1, 3]),
             requests_checkpoints: rng.below(3) == 0,
+            displaced: None,
         }
     }
 
@@ -93,15 +120,20 @@ impl Config {
     }
 }
 
+fn model(rng: &mut Rng, shards: u32) -> Model {
+    let variable = |index| Variable::new(format!("v{index}"), &[1 + rng.below(150)], Initial::Zeros);
+    Model::new(OWN_MODEL, (0..=shards).map(variable).collect())
+}
+
 fn plan(seed: u64, rng: &mut Rng, workers: u32) -> Plan {
     let (servers, shards_per_server) = (1 + rng.below(2) as u32, 1 + rng.below(2) as u32);
-    let variable = |index| Variable::new(format!("v{index}"), &[1 + rng.below(150)], Initial::Zeros);
-    let variables = (0..servers * shards_per_server + 1).map(variable).collect();
+    let model = model(rng, servers * shards_per_server);
     let steps = Every::Steps(1 + rng.below(4));
     Plan {
         format: FORMAT,
         aggregation: Default::default(),
         study: None,
+        topology: Default::default(),
         name: "scripts".into(),
         seed,
         log: Default::default(),
@@ -147,7 +179,7 @@ fn plan(seed: u64, rng: &mut Rng, workers: u32) -> Plan {
             fingerprint: String::new(),
             schema: Default::default(),
         },
-        model: Model::new(OWN_MODEL, variables),
+        model,
     }
 }
 
@@ -180,6 +212,7 @@ impl fmt::Display for Config {
             duplicates,
             kills,
             requests_checkpoints,
+            displaced,
         } = self;
         let Plan { seed, mode, cluster, codecs, optimizer, checkpoints, .. } = plan;
         let kind = if plan.is_averaging() { "averaging" } else { "pushing" };
@@ -195,6 +228,9 @@ impl fmt::Display for Config {
             codecs.pull,
             checkpoints.every,
         )?;
+        plan.summed_nodes()
+            .iter()
+            .try_for_each(|nodes| write!(f, ", nodes {nodes:?}, displaced: {displaced:?}"))?;
         plan.model.tables.iter().try_for_each(|table| write!(f, ", {table:?}"))
     }
 }

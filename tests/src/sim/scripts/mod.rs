@@ -7,6 +7,7 @@
 mod averaging;
 mod client;
 mod config;
+mod node_sums;
 mod oracle;
 mod pushing;
 mod rows;

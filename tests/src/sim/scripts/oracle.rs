@@ -19,6 +19,12 @@ pub(super) enum Action {
         work: Option<(Vec<u32>, bool)>,
         mean: Option<Vec<f32>>,
     },
+    /// An all-reduce of `torch.distributed` among some of the participants.
+    Sum {
+        members: Vec<WorkerId>,
+        inputs: Vec<(Vec<f32>, f64)>,
+        sum: Vec<f32>,
+    },
     Gather {
         inputs: Vec<Vec<u8>>,
         receivers: Option<Vec<WorkerId>>,
@@ -76,7 +82,8 @@ impl Oracle {
                 let ranks = (0..).map(WorkerId).zip(lengths).filter(|(_, length)| place < **length);
                 let participants = Vec::from_iter(ranks.map(|(rank, _)| rank));
                 let action = match rng.below(10) {
-                    0 => exact_mean(rng, participants.len()),
+                    0 => exact_mean(config, rng, &participants),
+                    4 if config.plan.summed_nodes().is_some() => all_reduce(config, rng, &participants),
                     1 => gather(rng, &participants),
                     2 if participants.len() > 1 => Action::Message(bytes(rng)),
                     3 if participants.len() > 1 => Action::Mismatch { elements: rng.below(600) as usize },
@@ -130,10 +137,10 @@ fn input(rng: &mut Rng, len: usize) -> (Vec<f32>, f64) {
     ((0..len).map(|_| if weight == 0.0 { f32::NAN } else { rng.unit() as f32 - 0.5 }).collect(), weight)
 }
 
-fn exact_mean(rng: &mut Rng, participants: usize) -> Action {
+fn exact_mean(config: &Config, rng: &mut Rng, participants: &[WorkerId]) -> Action {
     let len = pick(rng, &[0, 1, 64, 65, 1500]);
-    let inputs = Vec::from_iter((0..participants).map(|_| input(rng, len)));
-    Action::Mean { mean: Some(weighted_mean(&inputs, len)), inputs, work: None }
+    let inputs = Vec::from_iter(participants.iter().map(|_| input(rng, len)));
+    Action::Mean { mean: Some(uncompressed_mean(config, participants, &inputs)), inputs, work: None }
 }
 
 fn gather(rng: &mut Rng, participants: &[WorkerId]) -> Action {
@@ -172,6 +179,9 @@ fn step(
             (decoded, *weight)
         };
         let sent = Vec::from_iter(participants.iter().zip(&inputs).map(sent));
+        if codecs == Codecs::default() {
+            return uncompressed_mean(config, participants, &sent);
+        }
         round_trip(config, codecs.pull, (WorkerId(0), 0), &weighted_mean(&sent, len))
     });
     progress
@@ -199,6 +209,35 @@ fn round_trip(config: &Config, codec: Codec, (rank, step): (WorkerId, u64), elem
         start += len;
     }
     decoded
+}
+
+fn all_reduce(config: &Config, rng: &mut Rng, participants: &[WorkerId]) -> Action {
+    let (omitted, len) = (WorkerId(rng.below(6) as u32), pick(rng, &[1, 64, 205]));
+    let members = Vec::from_iter(participants.iter().copied().filter(|&worker| worker != omitted));
+    let inputs = Vec::from_iter(members.iter().map(|_| ((0..len).map(|_| rng.unit() as f32).collect(), 1.0)));
+    let sum = (0..len).filter_map(|at| sum_by_node(config, &members, &inputs, at)).collect();
+    Action::Sum { members, inputs, sum }
+}
+
+/// The weighted sum of one element: first within each node, and then over the nodes.
+fn sum_by_node(config: &Config, workers: &[WorkerId], inputs: &[(Vec<f32>, f64)], at: usize) -> Option<f32> {
+    let nodes = &config.plan.topology.nodes;
+    let of_node = |node| {
+        let own = workers
+            .iter()
+            .zip(inputs)
+            .filter(|(worker, (_, weight))| nodes[worker.index()] == node && *weight > 0.0);
+        own.map(|(_, (elements, weight))| *weight as f32 * elements[at]).reduce(|sum, term| sum + term)
+    };
+    (0..nodes.len() as u32).filter_map(of_node).reduce(|sum, term| sum + term)
+}
+
+fn uncompressed_mean(config: &Config, workers: &[WorkerId], inputs: &[(Vec<f32>, f64)]) -> Vec<f32> {
+    let (len, total) = (inputs[0].0.len(), inputs.iter().map(|(_, weight)| weight).sum::<f64>() as f32);
+    if config.plan.topology.nodes.is_empty() {
+        return weighted_mean(inputs, len);
+    }
+    (0..len).map(|at| sum_by_node(config, workers, inputs, at).map_or(0.0, |sum| sum / total)).collect()
 }
 
 fn weighted_mean(inputs: &[(Vec<f32>, f64)], len: usize) -> Vec<f32> {

@@ -6,18 +6,21 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Waker};
 
+use windlass_common::blob::Blob;
 use windlass_common::embedding::Tables;
 use windlass_common::ids::{Lineage, RunId, ServerId, ShardId, WorkerId};
 use windlass_common::rng::Rng;
 use windlass_common::slice_map::SliceMap;
 use windlass_common::wire::{Envelope, Order, Report, Stop};
 use windlass_ps_core::coordinator::{self, Complete, Coordinator, Restore, RunState};
+use windlass_ps_core::node_sums::{self, Summand};
 use windlass_ps_core::shard::{self, Image, Shard};
 use windlass_ps_core::store::SliceValues;
 use windlass_ps_core::{SessionId, Time};
 
 use super::client::{Client, Incoming, Mailbox, Notes, Outgoing};
 use super::config::{Config, pick, rng};
+use super::node_sums::{SumKey, SumTask};
 use super::oracle::Oracle;
 use super::rows::assert_tables;
 use super::{averaging, pushing};
@@ -39,7 +42,8 @@ enum Happening {
     Start(WorkerId),
     ToCoordinator(coordinator::Event),
     ToShard(ShardId, shard::Event<Vec<f32>>),
-    /// To the process with this control stream.
+    ToSums(SumKey, node_sums::Event),
+    /// To the process with this control stream, or to the sums with this stream to a shard.
     ToWorker(SessionId, Incoming),
     Manifest(Box<Complete>),
 }
@@ -72,6 +76,9 @@ pub(super) struct World<'a> {
     channels: BTreeMap<Channel, (u64, u64)>,
     coordinator: Coordinator,
     shards: Vec<Shard<Vec<f32>>>,
+    sums: BTreeMap<SumKey, SumTask>,
+    /// The server of a node that has been lost in this lineage.
+    lost_node: Option<ServerId>,
     cuts: SliceMap,
     /// The processes by their control streams, and the process of each other stream.
     processes: BTreeMap<SessionId, Process<'a>>,
@@ -100,6 +107,8 @@ impl<'a> World<'a> {
             channels: BTreeMap::new(),
             coordinator: Coordinator::new(plan.clone(), Time(0)),
             shards: Vec::new(),
+            sums: BTreeMap::new(),
+            lost_node: None,
             cuts: SliceMap::new(
                 &plan.layout().expect("it is checked"),
                 &plan.placement().expect("it is checked"),
@@ -131,7 +140,8 @@ impl<'a> World<'a> {
                 Happening::Start(rank) => self.start(rank),
                 Happening::ToCoordinator(event) => self.coordinate(event),
                 Happening::ToShard(shard, event) => self.serve(shard, event),
-                Happening::ToWorker(control, incoming) => self.deliver(control, Some(incoming)),
+                Happening::ToSums(key, event) => self.add_up(key, event),
+                Happening::ToWorker(control, incoming) => self.receive(control, incoming),
                 Happening::Manifest(complete) => {
                     let number = self.latest.insert(*complete).number;
                     self.coordinate(coordinator::Event::CheckpointKept { number, kept: Ok(()) });
@@ -171,7 +181,7 @@ impl<'a> World<'a> {
         let notes = &mut *self.notes.borrow_mut();
         (notes.checkpointed_steps, notes.published_examples) = (state.open.0, state.examples.0);
         notes.signals.clear();
-        self.queue = Queue::new();
+        (self.queue, self.sums, self.lost_node) = (Queue::new(), BTreeMap::new(), None);
         self.queue.push(self.now, Happening::Tick);
         for server in (0..plan.cluster.servers).map(ServerId) {
             let (session, address, copies) =
@@ -235,6 +245,9 @@ impl<'a> World<'a> {
         for shard in (0..self.shards.len() as u32).map(ShardId) {
             self.serve(shard, shard::Event::Tick);
         }
+        for key in Vec::from_iter(self.sums.keys().copied()) {
+            self.add_up(key, node_sums::Event::Tick);
+        }
         self.coordinate(coordinator::Event::Tick);
     }
 
@@ -253,6 +266,76 @@ impl<'a> World<'a> {
         self.deliver(control, None);
     }
 
+    fn receive(&mut self, stream: SessionId, incoming: Incoming) {
+        let Some((&key, task)) = self.sums.iter_mut().find(|(_, task)| task.stream == Some(stream)) else {
+            return self.deliver(stream, Some(incoming));
+        };
+        task.receive(incoming).into_iter().for_each(|event| self.add_up(key, event));
+    }
+
+    /// Sends a chunk to the server of its node. It may be duplicated, or break its stream.
+    fn send_summand(&mut self, control: SessionId, key: SumKey, summand: Box<Summand>) {
+        let (session, event) = (summand.session, node_sums::Event::Summand(summand));
+        self.owners.insert(session, control);
+        if self.rng.below(1000) < self.config.duplicates {
+            self.later(200_000, Happening::ToSums(key, event.clone()));
+        }
+        let breaks = self.rng.below(1000) < self.config.breaks;
+        if !breaks || self.rng.below(2) == 0 {
+            self.send(Channel::Up(session), Happening::ToSums(key, event));
+        }
+        if breaks {
+            self.send(Channel::Down(session), Happening::ToWorker(control, Incoming::Broken(session)));
+        }
+    }
+
+    fn add_up(&mut self, key: SumKey, event: node_sums::Event) {
+        if self.lost_node == Some(key.server) {
+            return;
+        }
+        let (task, mut effects) = (self.sums.entry(key).or_default(), Vec::new());
+        task.core.handle(Time(self.now), event, &mut effects);
+        let stream = *task.stream.get_or_insert_with(|| self.notes.borrow_mut().session());
+        for effect in effects {
+            match effect {
+                node_sums::Effect::Reply(session, reply) => {
+                    let is_faultless =
+                        self.config.breaks + self.config.duplicates == 0 && self.config.kills == 0;
+                    assert!(
+                        !is_faultless || matches!(reply, shard::Reply::ChunkResult { .. }),
+                        "{key:?} is held up"
+                    );
+                    self.reply(session, reply);
+                }
+                node_sums::Effect::Forward(sum, parts) => {
+                    self.count("script node sums");
+                    let ((worker, incarnation, _), lineage) = (&sum.chunks[0], self.coordinator.lineage());
+                    let from = Envelope {
+                        run: RUN,
+                        lineage,
+                        worker: *worker,
+                        incarnation: *incarnation,
+                        ..Envelope::default()
+                    };
+                    let payload = Blob::concat(&Vec::from_iter(parts.iter().map(|part| &part[..])));
+                    let request = shard::ScriptRequest {
+                        session: stream,
+                        from,
+                        kind: shard::ScriptRequestKind::NodeSum(sum, payload),
+                    };
+                    self.request(stream, key.shard, stream, shard::Event::Script(request));
+                }
+            }
+        }
+    }
+
+    fn reply(&mut self, session: SessionId, reply: shard::Reply) {
+        self.send(
+            Channel::Down(session),
+            Happening::ToWorker(self.owners[&session], Incoming::Reply(session, reply)),
+        );
+    }
+
     /// Lets a script run until it waits again.
     fn deliver(&mut self, control: SessionId, incoming: Option<Incoming>) {
         let Some(Process { rank, mailbox, script }) = self.processes.get_mut(&control) else { return };
@@ -267,6 +350,7 @@ impl<'a> World<'a> {
             match outgoing {
                 Outgoing::Control(event) => self.send(Channel::Up(control), Happening::ToCoordinator(event)),
                 Outgoing::Shard(shard, session, event) => self.request(control, shard, session, event),
+                Outgoing::Summand(key, summand) => self.send_summand(control, key, summand),
             }
         }
         if has_ended || is_killed {
@@ -286,7 +370,7 @@ impl<'a> World<'a> {
         self.send(Channel::Up(session), Happening::ToCoordinator(lost));
     }
 
-    /// A worker has been killed, and in an averaging run sometimes a server too.
+    /// A worker has been killed, and in an averaging run sometimes a server or its whole node too.
     fn kill(&mut self, rank: WorkerId) {
         self.kills -= 1;
         self.count("script workers killed");
@@ -296,7 +380,15 @@ impl<'a> World<'a> {
         }
         let kills_server = self.rng.below(3) == 0;
         self.killed_worker = Some(!kills_server && self.killed_worker != Some(false));
-        if kills_server {
+        if let Some((server, workers)) = self.config.plan.summing_server(rank).filter(|_| kills_server) {
+            self.count("script nodes lost");
+            self.lost_node = Some(server);
+            let lost = self.processes.extract_if(.., |_, process| workers.contains(&process.rank));
+            for session in Vec::from_iter(lost.map(|(control, _)| control)) {
+                self.lose(session);
+            }
+            self.lose(SessionId(SERVERS + u64::from(server.0)));
+        } else if kills_server {
             self.count("script servers killed");
             let server = self.rng.below(self.config.plan.cluster.servers.into());
             self.lose(SessionId(SERVERS + server));
@@ -354,9 +446,7 @@ impl<'a> World<'a> {
         for effect in effects {
             let report = match effect {
                 shard::Effect::Reply { session, reply } => {
-                    let happening =
-                        Happening::ToWorker(self.owners[&session], Incoming::Reply(session, reply));
-                    self.send(Channel::Down(session), happening);
+                    self.reply(session, reply);
                     continue;
                 }
                 shard::Effect::Replicate => continue,

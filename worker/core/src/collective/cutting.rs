@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use windlass_common::codec::Codec;
 use windlass_common::placement::BLOCK;
-use windlass_common::wire::{CHUNK_ELEMENTS_MAX, NOTE_BYTES_MAX, SEGMENTS_MAX, WINDOW_BYTES_MAX};
+use windlass_common::wire::{CHUNK_ELEMENTS_MAX, NOTE_BYTES_MAX, Operation, SEGMENTS_MAX, WINDOW_BYTES_MAX};
 
 /// The elements in a usual chunk, which are 128 KiB in f32. It stays in a core's cache, and on a slow link the first
 /// result comes back early.
@@ -18,6 +18,8 @@ const NEAR_WINDOW: u32 = 16;
 const SERVER_WINDOW_MIN: u32 = 4;
 /// The most for one nearby server. That is up to half of a connection's window, so other streams always have room.
 const NEAR_SERVER_WINDOW_MAX: u32 = 8;
+/// A sum per node costs a round trip, which a call of less than 64 KiB does not make up for.
+const SUMMED_ELEMENTS_MIN: u64 = 1 << 14;
 const LINK_BYTES_PER_S: f64 = 1e9 / 8.0;
 
 /// The sizes of chunks, and how many are in flight.
@@ -31,6 +33,8 @@ pub struct Chunking {
     pub bytes: usize,
     /// The chunks in flight to each shard.
     pub window: u32,
+    /// If the run has sums per node, the fewest elements of a call that uses them. Its chunk 0 is then empty.
+    pub summed_from: Option<u64>,
 }
 
 /// The part of one piece that lies in one chunk.
@@ -57,7 +61,17 @@ impl Chunking {
         let is_compact = push.fixed_bytes(ELEMENTS as u64).is_none_or(|bytes| bytes < 2 * ELEMENTS as u64);
         let elements =
             if is_compact || members > MEMBERS_MAX { CHUNK_ELEMENTS_MAX as usize } else { ELEMENTS };
-        Self { elements, first_bytes: NOTE_BYTES_MAX, bytes: 4 * elements, window: 1 }
+        Self { elements, first_bytes: NOTE_BYTES_MAX, bytes: 4 * elements, window: 1, summed_from: None }
+    }
+
+    /// Sets whether the run has sums per node.
+    pub fn with_node_sums(self, has_sums: bool) -> Self {
+        Self { summed_from: has_sums.then_some(SUMMED_ELEMENTS_MIN), ..self }
+    }
+
+    /// Whether the nodes add up this call. Its chunk 0 then only establishes which members take part.
+    pub(super) fn is_summed(self, operation: &Operation) -> bool {
+        self.summed_from.zip(operation.summable_elements()).is_some_and(|(least, elements)| elements >= least)
     }
 
     /// Sets the window of a worker whose servers are this far away. It covers two round trips at 1 Gbit/s, so the

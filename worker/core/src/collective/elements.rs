@@ -37,6 +37,21 @@ impl Buffers<'_> {
         }
     }
 
+    /// The memory of a chunk's spans, which lie in different pieces in ascending order.
+    fn bytes_of(&mut self, spans: &[Span]) -> Vec<&[u8]> {
+        let (Some(first), Some(last)) = (spans.first(), spans.last()) else { return Vec::new() };
+        let pieces = match self {
+            Self::Separate { pieces, .. } => pieces[first.piece..=last.piece].to_vec(),
+            Self::InPlace(pieces) => {
+                pieces[first.piece..=last.piece].iter_mut().map(|piece| &*(**piece).as_mut()).collect()
+            }
+        };
+        spans
+            .iter()
+            .map(|span| bytes_of_floats(&pieces[span.piece - first.piece][span.range.clone()]))
+            .collect()
+    }
+
     fn output(&mut self, span: &Span) -> &mut [f32] {
         match self {
             Self::Separate { out, .. } => &mut out[span.flat()],
@@ -119,23 +134,23 @@ impl<'a> Elements<'a> {
         self.chunks[index as usize].last().is_none_or(|span| span.piece < self.buffers.supplied())
     }
 
-    /// Appends the encoding of a chunk, and returns its segments. `more` bytes are to follow.
-    pub(super) fn encode(&mut self, index: u32, payload: &mut Vec<u8>, more: usize) -> Vec<Segment> {
+    /// Returns the segments of a chunk and the parts of their encoding. Only a codec writes to `payload`, since an exact
+    /// chunk consists of the caller's own memory.
+    pub(super) fn encode<'b>(
+        &'b mut self,
+        index: u32,
+        payload: &'b mut Vec<u8>,
+    ) -> (Vec<Segment>, Vec<&'b [u8]>) {
         let (spans, buffers) = (&self.chunks[index as usize], &mut self.buffers);
         let has_elements = self.weight > 0.0 && self.is_finite;
         let Some(compressor) = &mut self.compressor else {
             // Members may split the same elements into different pieces, so an exact chunk is one segment.
-            let elements: usize = spans.iter().map(|span| span.range.len()).sum();
-            if has_elements {
-                payload.reserve(4 * elements + more);
-                for span in spans {
-                    payload
-                        .extend_from_slice(bytes_of_floats(&buffers.input(span.piece)[span.range.clone()]));
-                }
-            }
-            let segment = Segment { elements: elements as u32, bytes: payload.len() as u32 };
-            return Vec::from_iter((elements > 0).then_some(segment));
+            let elements = spans.iter().map(|span| span.range.len() as u32).sum();
+            let (bytes, parts) =
+                if has_elements { (4 * elements, buffers.bytes_of(spans)) } else { (0, Vec::new()) };
+            return (Vec::from_iter((elements > 0).then_some(Segment { elements, bytes })), parts);
         };
+        payload.clear();
         let segment = |span: &Span| {
             let before = payload.len();
             if has_elements {
@@ -143,7 +158,7 @@ impl<'a> Elements<'a> {
             }
             Segment { elements: span.range.len() as u32, bytes: (payload.len() - before) as u32 }
         };
-        spans.iter().map(segment).collect()
+        (spans.iter().map(segment).collect(), vec![payload])
     }
 
     /// Writes the mean of a chunk. There is none if a contribution was not finite.

@@ -93,11 +93,12 @@ impl Tensors<'_> {
     /// Writes the result of a chunk. The payload has the length that the result announces.
     pub(super) fn accept(
         &mut self,
+        index: u32,
         result: &ChunkResult,
         payload: &[u8],
         chunking: Chunking,
     ) -> Result<(), String> {
-        let range = self.range(result.index, chunking);
+        let range = self.range(index, chunking);
         let wrong = || format!("the result of chunk {} does not fit the call", result.index);
         match self {
             Self::Combine { .. } if payload.is_empty() => {}

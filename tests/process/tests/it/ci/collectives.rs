@@ -8,12 +8,13 @@ use std::{fs, thread};
 
 use tempfile::TempDir;
 use windlass_checkpoint::Content;
+use windlass_common::blob::bytes_of_floats;
 use windlass_common::ids::{GroupId, ServerId, WorkerId};
 use windlass_common::kernels::elementwise::{Element, Reduction};
 use windlass_common::layout::{Initial, Variable};
 use windlass_common::plan::{
     Checkpoints, Clients, Cluster, Data, Every, FORMAT, LinkRate, Membership, Mode, Model, OWN_MODEL, Plan,
-    Share, Training,
+    Share, Topology, Training,
 };
 use windlass_common::wire::{CallWork, Group, OnFinished, Status, Wait, WorkerReport};
 use windlass_process_tests::relay::{Faults, Relay};
@@ -36,6 +37,7 @@ fn plan(servers: u32, shards_per_server: u32, workers: u32) -> Plan {
     Plan {
         aggregation: Default::default(),
         study: None,
+        topology: Topology { shared_memory: true, nodes: Vec::new() },
         format: FORMAT,
         name: "run".into(),
         seed: 1,
@@ -354,6 +356,86 @@ fn an_in_place_reduce_survives_a_slow_backward_pass_and_a_new_connection() {
     });
     run.summary();
     assert!(!run.read("events.jsonl").contains("rolled back"));
+}
+
+/// Two nodes with two workers each, which are not neighbors in rank.
+fn two_nodes() -> Run {
+    let mut plan = plan(2, 1, 4);
+    plan.topology.nodes = vec![0, 1, 0, 1];
+    Run::start(plan)
+}
+
+#[test]
+fn nodes_send_one_sum_also_for_overlapping_groups_and_after_a_worker_has_finished() {
+    const LEN: usize = 1 << 18;
+    let (mut run, all) = (two_nodes(), [0, 1, 2, 3].map(|rank| elements(rank, LEN)));
+    let [a, b, c, d] = &all;
+    let first_three = Vec::from_iter((0..LEN).map(|at| (a[at] + c[at]) + b[at]));
+    let last_three = Vec::from_iter((0..LEN).map(|at| c[at] + (b[at] + d[at])));
+    run.workers(|mut client, rank| {
+        let (own, mut out) = (&all[rank as usize], vec![0.0; LEN]);
+        thread::scope(|scope| {
+            for (id, ranks, expected) in [(1, 0..3, &first_three), (2, 1..4, &last_three)] {
+                if ranks.contains(&rank) {
+                    let members = ranks.map(WorkerId).collect();
+                    let mut group = client
+                        .group(Group { id: GroupId(id), members, on_finished: OnFinished::Fail })
+                        .unwrap();
+                    scope.spawn(move || {
+                        let mut data = bytes_of_floats(own).to_vec();
+                        let tensors = Tensors::Combine {
+                            data: &mut data,
+                            element: Element::F32,
+                            reduction: Reduction::Sum,
+                        };
+                        group.exchange(tensors, None, "adding").unwrap();
+                        assert!(data == bytes_of_floats(expected));
+                    });
+                }
+            }
+        });
+        client.reduce(exact(&[own], f64::from(rank + 1)), &mut out, "averaging").unwrap();
+        assert!((0..LEN).all(|at| out[at] == ((a[at] + 3.0 * c[at]) + (2.0 * b[at] + 4.0 * d[at])) / 10.0));
+        if rank < 3 {
+            client.reduce(exact(&[own], 1.0), &mut out, "averaging").unwrap();
+            assert!(first_three.iter().map(|sum| sum / 3.0).eq(out));
+        }
+        finish(client);
+    });
+    // Five times, a node has sent half of a call and received its result. A busy machine may send some of it directly.
+    let bytes = run.summary()["node_sum_bytes"].as_u64().unwrap() as usize;
+    assert!((4 * LEN..=5 * 4 * LEN).contains(&bytes), "{bytes}");
+}
+
+#[test]
+fn a_call_that_its_node_stops_adding_up_has_the_same_result() {
+    let (mut run, all) = (two_nodes(), [0, 1, 2, 3].map(|rank| elements(rank, 600_000)));
+    let [a, b, c, d] = &all;
+    run.workers(|mut client, rank| {
+        for is_cut in [false, true] {
+            let (mut first, returned) = lend(&Vec::from_iter(all[rank as usize].chunks(300_000)));
+            let later = first.split_off(1);
+            let mut reduce = InPlaceReduce::new(
+                InPlace { lengths: vec![300_000; 2], weight: 1.0, work: None },
+                "averaging",
+            );
+            reduce.send(&mut client, first).unwrap();
+            match (rank, is_cut) {
+                // That is longer than a node waits for one of its workers.
+                (2, false) => thread::sleep(Duration::from_secs(4)),
+                (2, true) => run.relay.as_ref().unwrap().cut(Duration::from_secs(12)),
+                _ => {}
+            }
+            let gathered = reduce.finish(&mut client, later, &[rank as u8]).unwrap();
+            assert_eq!(gathered.contributions, [0, 1, 2, 3].map(|rank| (WorkerId(rank), vec![rank as u8])));
+            assert!((0..a.len()).map(|at| ((a[at] + c[at]) + (b[at] + d[at])) / 4.0).eq(returned.concat()));
+        }
+        finish(client);
+    });
+    assert!(
+        run.summary()["node_sum_bytes"].as_u64() > Some(0)
+            && !run.read("events.jsonl").contains("rolled back")
+    );
 }
 
 #[test]

@@ -1,0 +1,185 @@
+//! Encodes a stream as records, whose bytes either follow on the stream or lie in the window.
+//!
+//! ```text
+//! byte  0      0 if the bytes follow, or 1 if they are in the window
+//! bytes 1..4   their first page
+//! bytes 4..8   their number
+//! ```
+//!
+//! A stream of plain frames starts with neither 0 nor 1, so its first byte tells the reader which kind it has.
+
+use std::sync::Arc;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+use super::window::{Owner, Window, WindowSlot};
+use crate::frame::FrameError;
+
+const INLINE: u8 = 0;
+const SHARED: u8 = 1;
+const RECORD_BYTES: usize = 8;
+/// A shorter payload shares a packet with its header.
+const SHARED_BYTES_MIN: usize = 8 << 10;
+/// A longer payload is split, so that the reader can start while the sender still copies.
+const SHARED_BYTES_MAX: usize = 512 << 10;
+/// Records are allocated this many bytes at a time.
+const SCRATCH_BYTES: usize = 2048;
+
+/// Turns the chunks of a stream into records.
+#[derive(Debug)]
+pub(crate) struct RecordWriter {
+    window: Arc<Window>,
+    owner: Owner,
+    scratch: BytesMut,
+    /// The first page and the length of a payload that is in the window before its header is sent.
+    staged: Option<(u32, usize)>,
+    /// The parts of the next record.
+    batch: Vec<Bytes>,
+    /// What is ready to be written to the stream.
+    pub(crate) output: Vec<Bytes>,
+}
+
+impl RecordWriter {
+    /// Returns `None` unless both ends have a window.
+    pub(crate) fn new(window: &WindowSlot, stream: quinn::StreamId) -> Option<Self> {
+        let window = Arc::clone(window.get().filter(|window| window.is_attached())?);
+        let (scratch, staged, batch, output) = Default::default();
+        Some(Self { window, owner: stream.into(), scratch, staged, batch, output })
+    }
+
+    /// Copies the payload of the next frame into the window. Returns false if it does not belong there, or finds no room.
+    pub(crate) fn stage(&mut self, parts: &[&[u8]]) -> bool {
+        let bytes = parts.iter().map(|part| part.len()).sum();
+        let page = (bytes >= SHARED_BYTES_MIN).then(|| self.window.write(self.owner, parts)).flatten();
+        self.staged = page.map(|page| (page, bytes));
+        page.is_some()
+    }
+
+    pub(crate) fn staged_bytes(&self) -> usize {
+        self.staged.map_or(0, |(_, bytes)| bytes)
+    }
+
+    /// Outputs the start of a frame, which always goes over QUIC, and the staged payload.
+    pub(crate) fn begin(&mut self, head: Bytes) {
+        self.batch.push(head);
+        self.output_inline();
+        if let Some((page, bytes)) = self.staged.take() {
+            self.output_record(SHARED, page, bytes);
+        }
+    }
+
+    /// Takes the next record's bytes from the front of `chunks`.
+    pub(crate) fn take_batch(&mut self, chunks: &mut &mut [Bytes]) {
+        let mut room = SHARED_BYTES_MAX;
+        while let Some(chunk) = chunks.first_mut().filter(|_| room > 0) {
+            let part = chunk.split_to(chunk.len().min(room));
+            room -= part.len();
+            self.batch.push(part);
+            if chunk.is_empty() {
+                chunks.split_off_first_mut();
+            }
+        }
+    }
+
+    /// Outputs the batch, unless it belongs in the window and finds no room there.
+    pub(crate) fn try_output(&mut self) -> bool {
+        let bytes = self.batch_bytes();
+        if bytes < SHARED_BYTES_MIN {
+            self.output_inline();
+        } else if let Some(page) = self.window.write(self.owner, &self.batch) {
+            self.output_record(SHARED, page, bytes);
+            self.batch.clear();
+        }
+        self.batch.is_empty()
+    }
+
+    /// Outputs the batch once the reader has made room, or else inline. All earlier output must have been written.
+    pub(crate) async fn output_when_possible(&mut self) {
+        while self.window.wait_for_room(self.owner, self.batch_bytes()).await {
+            if self.try_output() {
+                return;
+            }
+        }
+        self.output_inline();
+    }
+
+    fn batch_bytes(&self) -> usize {
+        self.batch.iter().map(Bytes::len).sum()
+    }
+
+    fn output_inline(&mut self) {
+        if let bytes @ 1.. = self.batch_bytes() {
+            self.output_record(INLINE, 0, bytes);
+        }
+        self.output.extend(self.batch.drain(..).filter(|part| !part.is_empty()));
+    }
+
+    fn output_record(&mut self, kind: u8, page: u32, bytes: usize) {
+        if self.scratch.capacity() < RECORD_BYTES {
+            self.scratch.reserve(SCRATCH_BYTES);
+        }
+        self.scratch.put_u32_le(page << 8 | u32::from(kind));
+        self.scratch.put_u32_le(bytes as u32);
+        self.output.push(self.scratch.split().freeze());
+    }
+}
+
+/// Turns what arrives on a stream back into the chunks that were sent.
+#[derive(Debug)]
+pub(crate) struct RecordReader {
+    window: WindowSlot,
+    owner: Owner,
+    /// Whether the stream consists of records, once its first byte has arrived.
+    has_records: Option<bool>,
+    input: Bytes,
+    record: Vec<u8>,
+    /// The bytes of an inline record that are still to come.
+    inline_bytes: usize,
+}
+
+impl RecordReader {
+    pub(crate) fn new(window: &WindowSlot, stream: quinn::StreamId) -> Self {
+        window.get().inspect(|window| window.reclaim());
+        let (has_records, input, record, inline_bytes) = Default::default();
+        Self { window: Arc::clone(window), owner: stream.into(), has_records, input, record, inline_bytes }
+    }
+
+    /// Takes the next bytes of the stream, after [`pop`](Self::pop) has returned `None`.
+    pub(crate) fn push(&mut self, input: Bytes) {
+        let is_record = || self.window.get().is_some() && matches!(input.first(), Some(&(INLINE | SHARED)));
+        self.has_records.get_or_insert_with(is_record);
+        self.input = input;
+    }
+
+    /// The next chunk, or `None` if more input is needed.
+    pub(crate) fn pop(&mut self) -> Result<Option<Bytes>, FrameError> {
+        while !self.input.is_empty() {
+            let Some(window) = self.window.get().filter(|_| self.has_records == Some(true)) else {
+                return Ok(Some(std::mem::take(&mut self.input)));
+            };
+            if self.inline_bytes > 0 {
+                let chunk = self.input.split_to(self.inline_bytes.min(self.input.len()));
+                self.inline_bytes -= chunk.len();
+                return Ok(Some(chunk));
+            }
+            self.record.put((&mut self.input).take(RECORD_BYTES - self.record.len()));
+            let [kind, p0, p1, p2, b0, b1, b2, b3] = self.record[..] else { break };
+            let (page, bytes) =
+                (u32::from_le_bytes([p0, p1, p2, 0]), u32::from_le_bytes([b0, b1, b2, b3]) as usize);
+            self.record.clear();
+            let invalid = FrameError::SharedMemory { page, bytes };
+            match kind {
+                INLINE => self.inline_bytes = bytes,
+                SHARED => return window.read(self.owner, page, bytes).map(Some).ok_or(invalid),
+                _ => return Err(invalid),
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl Drop for RecordReader {
+    fn drop(&mut self) {
+        self.window.get().inspect(|window| window.close_stream(self.owner));
+    }
+}

@@ -1,0 +1,215 @@
+//! Hands the pages of a connection's shared memory back and forth between its two processes.
+//!
+//! Each page has an owner word, which is 0 while the page is free and otherwise names a stream. Only the sender sets it,
+//! after it has filled the page, and only the receiver clears it.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::net::UnixStream;
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::mapping::Mapping;
+
+const PAGE_BYTES: usize = 32 << 10;
+/// The pages of each direction.
+const PAGES: usize = 64;
+pub(super) const WINDOW_BYTES: usize = 2 * PAGES * PAGE_BYTES;
+/// After the owner words, one word per direction says that its sender waits, and one that the worker has the window.
+const WAITING_WORDS: usize = 2 * PAGES;
+const ATTACHED_WORD: usize = WAITING_WORDS + 2;
+/// A sender may fill pages until it learns that its stream was closed, so this many closed streams are remembered.
+const CLOSED_STREAMS_MAX: usize = 256;
+
+/// Where a connection stores its window, once it has one.
+pub(crate) type WindowSlot = Arc<OnceLock<Arc<Window>>>;
+
+/// The stream that a page belongs to. It is never 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Owner(u64);
+
+impl From<quinn::StreamId> for Owner {
+    fn from(stream: quinn::StreamId) -> Self {
+        Self(u64::from(stream) + 1)
+    }
+}
+
+/// Which end of the connection this process is.
+#[derive(Debug)]
+pub(super) enum Side {
+    /// The permit counts the window against the server's limit.
+    Server {
+        _permit: OwnedSemaphorePermit,
+    },
+    Worker,
+}
+
+/// The shared memory of one connection.
+#[derive(Debug)]
+pub(crate) struct Window {
+    mapping: Mapping,
+    side: Side,
+    /// A byte on this socket wakes a sender that waits for pages.
+    doorbell: UnixStream,
+    /// Held while pages are chosen and filled.
+    writing: Mutex<()>,
+    /// Passes the doorbell on to all streams that wait.
+    rung: tokio::sync::Notify,
+    closed_streams: Mutex<VecDeque<Owner>>,
+    bytes_sent: AtomicU64,
+    bytes_received: AtomicU64,
+}
+
+impl Window {
+    pub(super) fn new(mapping: Mapping, side: Side, doorbell: UnixStream) -> Arc<Self> {
+        let (writing, rung, closed_streams, bytes_sent, bytes_received) = Default::default();
+        Arc::new(Self { mapping, side, doorbell, writing, rung, closed_streams, bytes_sent, bytes_received })
+    }
+
+    /// Tells the server that the worker can read from the window.
+    pub(super) fn attach(&self) {
+        self.mapping.words()[ATTACHED_WORD].store(1, SeqCst);
+    }
+
+    pub(super) fn is_attached(&self) -> bool {
+        self.mapping.words()[ATTACHED_WORD].load(SeqCst) != 0
+    }
+
+    /// The bytes sent and received so far.
+    pub(crate) fn traffic(&self) -> (u64, u64) {
+        (self.bytes_sent.load(Relaxed), self.bytes_received.load(Relaxed))
+    }
+
+    /// Copies the parts into consecutive pages, and returns the first of them, or `None` if there is no room. The lowest
+    /// pages are preferred, because they are most likely in a cache.
+    pub(super) fn write(&self, owner: Owner, parts: &[impl AsRef<[u8]>]) -> Option<u32> {
+        let bytes: usize = parts.iter().map(|part| part.as_ref().len()).sum();
+        let _writing = self.writing.lock();
+        let pages = self.free_pages(bytes)?;
+        let mut position = (self.outgoing() * PAGES + pages.start) * PAGE_BYTES;
+        for part in parts {
+            self.mapping.write(position, part.as_ref());
+            position += part.as_ref().len();
+        }
+        self.owners(self.outgoing())[pages.clone()].iter().for_each(|word| word.store(owner.0, SeqCst));
+        self.bytes_sent.fetch_add(bytes as u64, Relaxed);
+        Some(pages.start as u32)
+    }
+
+    /// Waits until there is room for these bytes. Returns false as soon as the stream has no unread pages of its own,
+    /// because waiting for the reader of another stream could deadlock.
+    pub(super) async fn wait_for_room(&self, owner: Owner, bytes: usize) -> bool {
+        loop {
+            let rung = self.rung.notified();
+            self.mapping.words()[WAITING_WORDS + self.outgoing()].store(1, SeqCst);
+            let has_unread = self.owners(self.outgoing()).iter().any(|word| word.load(SeqCst) == owner.0);
+            let has_room = self.free_pages(bytes).is_some();
+            if has_room || !has_unread {
+                return has_room;
+            }
+            tokio::select! {
+                () = rung => {}
+                is_open = self.listen() => if !is_open { return false },
+            }
+        }
+    }
+
+    /// Waits for the doorbell on behalf of all streams. Returns false if the peer has dropped the window.
+    async fn listen(&self) -> bool {
+        while self.doorbell.readable().await.is_ok() {
+            match self.doorbell.try_read(&mut [0; 64]) {
+                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
+                Ok(0) | Err(_) => break,
+                Ok(_) => {
+                    self.rung.notify_waiters();
+                    return true;
+                }
+            }
+        }
+        false
+    }
+
+    /// The bytes that the peer has announced, or `None` if it has not written them. Dropping them frees their pages.
+    pub(super) fn read(self: &Arc<Self>, owner: Owner, first_page: u32, bytes: usize) -> Option<Bytes> {
+        let first = first_page as usize;
+        let pages = first..first.checked_add(bytes.div_ceil(PAGE_BYTES))?;
+        let words = self.owners(self.incoming()).get(pages.clone())?;
+        if words.is_empty() || words.iter().any(|word| word.load(SeqCst) != owner.0) {
+            return None;
+        }
+        self.bytes_received.fetch_add(bytes as u64, Relaxed);
+        let start = (self.incoming() * PAGES + first) * PAGE_BYTES;
+        Some(Bytes::from_owner(Lease { window: Arc::clone(self), owner, pages, data: start..start + bytes }))
+    }
+
+    /// Notes that nothing more is read from this stream.
+    pub(super) fn close_stream(&self, owner: Owner) {
+        let mut closed = self.closed_streams.lock();
+        closed.truncate(CLOSED_STREAMS_MAX - 1);
+        closed.push_front(owner);
+        drop(closed);
+        self.reclaim();
+    }
+
+    /// Frees the pages that were sent on closed streams.
+    pub(super) fn reclaim(&self) {
+        let closed = self.closed_streams.lock();
+        self.free(0..PAGES, |owner| closed.contains(&owner));
+    }
+
+    fn free(&self, pages: Range<usize>, is_done: impl Fn(Owner) -> bool) {
+        for word in &self.owners(self.incoming())[pages] {
+            // An error means that the page stays as it is.
+            let _ =
+                word.fetch_update(SeqCst, SeqCst, |owner| (owner != 0 && is_done(Owner(owner))).then_some(0));
+        }
+        if self.mapping.words()[WAITING_WORDS + self.incoming()].swap(0, SeqCst) != 0 {
+            // If this fails, the peer is gone, or has earlier bytes to wake it.
+            #[cfg(target_os = "linux")]
+            let _ = rustix::net::send(&self.doorbell, &[1], rustix::net::SendFlags::NOSIGNAL);
+        }
+    }
+
+    fn free_pages(&self, bytes: usize) -> Option<Range<usize>> {
+        let count = bytes.div_ceil(PAGE_BYTES).max(1);
+        let is_free = |run: &[AtomicU64]| run.iter().all(|word| word.load(SeqCst) == 0);
+        self.owners(self.outgoing()).windows(count).position(is_free).map(|first| first..first + count)
+    }
+
+    fn owners(&self, direction: usize) -> &[AtomicU64] {
+        &self.mapping.words()[direction * PAGES..][..PAGES]
+    }
+
+    fn outgoing(&self) -> usize {
+        matches!(self.side, Side::Worker).into()
+    }
+
+    fn incoming(&self) -> usize {
+        1 - self.outgoing()
+    }
+}
+
+/// Pages that are being read.
+struct Lease {
+    window: Arc<Window>,
+    owner: Owner,
+    pages: Range<usize>,
+    data: Range<usize>,
+}
+
+impl AsRef<[u8]> for Lease {
+    fn as_ref(&self) -> &[u8] {
+        self.window.mapping.read(&self.data)
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        self.window.free(self.pages.clone(), |owner| owner == self.owner);
+    }
+}

@@ -1,0 +1,271 @@
+//! Carries the chunks of this node's workers to [`NodeSums`], and their sums to the shards of other servers.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use rkyv::util::AlignedVec;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, interval, timeout};
+use windlass_common::blob::Blob;
+use windlass_common::ids::{GroupId, ShardId};
+use windlass_common::plan::{Cluster, Codecs, Plan};
+use windlass_common::wire::{Body, Envelope, Header, NodeSum};
+use windlass_ps_core::SessionId;
+use windlass_ps_core::node_sums::{Effect, Event, NodeSums, Summand};
+use windlass_transport::{Connection, Endpoint, FrameReceiver, FrameSender, Priority, Role};
+
+use super::call_stream::{self, HEADER_BYTES_MAX, REPLIES_MAX, invalid, read_blob};
+use super::error::SessionError;
+use super::meter::Meters;
+use super::permissions::forbidden;
+use super::read_while_writing;
+use crate::clock;
+use crate::shard::message::PendingReply;
+
+const TICK: Duration = Duration::from_millis(500);
+/// A task without streams ends after this long. Groups open new streams for every call.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The workers have already reached the other server, so it should answer at once.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most tasks, and the most inputs that wait for one of them.
+const TASKS_MAX: usize = 1 << 14;
+const INPUTS_MAX: usize = 64;
+/// The most sums that wait to be sent to one shard.
+const FORWARDS_MAX: usize = windlass_common::wire::WINDOW_MAX as usize;
+
+type Key = (ShardId, GroupId);
+type Forward = (NodeSum, Vec<Blob>);
+
+enum Input {
+    Opened(SessionId, mpsc::Sender<PendingReply>),
+    Closed(SessionId),
+    Event(Event),
+}
+
+/// One task for each shard and group whose chunks this server adds up in a lineage.
+pub(crate) struct SumTasks {
+    cluster: Cluster,
+    endpoint: Endpoint,
+    envelope: Envelope,
+    meters: Arc<Meters>,
+    tasks: Mutex<BTreeMap<Key, mpsc::Sender<Input>>>,
+    /// The connection to each server, once it has been needed.
+    connections: Vec<tokio::sync::Mutex<Option<Connection>>>,
+}
+
+impl SumTasks {
+    /// Returns `None` unless the plan has sums per node.
+    pub(crate) fn new(
+        plan: &Plan,
+        endpoint: &Endpoint,
+        envelope: Envelope,
+        meters: &Arc<Meters>,
+    ) -> Option<Arc<Self>> {
+        plan.summed_nodes()?;
+        Some(Arc::new(Self {
+            cluster: plan.cluster,
+            endpoint: endpoint.clone(),
+            envelope,
+            meters: Arc::clone(meters),
+            tasks: Mutex::default(),
+            connections: (0..plan.cluster.servers).map(|_| Default::default()).collect(),
+        }))
+    }
+
+    /// Serves a worker's stream until it ends. Its first frame has been read.
+    pub(crate) async fn serve(
+        self: &Arc<Self>,
+        session: SessionId,
+        (peer, from): (Role, Envelope),
+        key @ (shard, _): Key,
+        address: &str,
+        (sender, receiver): (FrameSender, FrameReceiver),
+    ) -> Result<(), SessionError> {
+        let is_current = (from.run, from.lineage) == (self.envelope.run, self.envelope.lineage);
+        if !is_current || peer != Role::Worker(from.worker) || shard.0 >= self.cluster.shards() {
+            return Err(invalid("the stream is for another lineage, worker or shard".into()));
+        }
+        let (task, (replies, outgoing)) = (self.task(key, address)?, mpsc::channel(REPLIES_MAX));
+        // A task does not end while a stream has its sender, so sending cannot fail.
+        let _ = task.send(Input::Opened(session, replies)).await;
+        let writing = call_stream::write((from, shard), sender, outgoing);
+        let result = read_while_writing(read_summands(session, from, receiver, &task), writing).await;
+        let _ = task.send(Input::Closed(session)).await;
+        result
+    }
+
+    fn task(self: &Arc<Self>, key: Key, address: &str) -> Result<mpsc::Sender<Input>, SessionError> {
+        let mut tasks = self.tasks.lock();
+        if tasks.len() >= TASKS_MAX {
+            return Err(invalid(format!("the limit of {TASKS_MAX} sums in progress is reached")));
+        }
+        let start = || {
+            let (task, inputs) = mpsc::channel(INPUTS_MAX);
+            let (tasks, address) = (Arc::clone(self), address.to_owned());
+            tokio::spawn(async move {
+                let ((forward, sums), (report, reports)) =
+                    (mpsc::channel(FORWARDS_MAX), mpsc::channel(INPUTS_MAX));
+                tokio::select! {
+                    () = tasks.run_core(key, inputs, reports, forward) => {}
+                    () = tasks.forward_sums(key.0, &address, sums, report) => {}
+                }
+            });
+            task
+        };
+        Ok(tasks.entry(key).or_insert_with(start).clone())
+    }
+
+    /// Passes events to the core and carries out its effects, until the task is no longer used.
+    async fn run_core(
+        &self,
+        key: Key,
+        mut inputs: mpsc::Receiver<Input>,
+        mut reports: mpsc::Receiver<Event>,
+        forward: mpsc::Sender<Forward>,
+    ) {
+        let (mut core, mut sessions, mut effects) = (NodeSums::default(), BTreeMap::new(), Vec::new());
+        let (mut ticks, mut last_closed) = (interval(TICK), Instant::now());
+        while !(sessions.is_empty() && last_closed.elapsed() > IDLE_TIMEOUT && self.retire(key)) {
+            let input = tokio::select! {
+                Some(input) = inputs.recv() => input,
+                Some(event) = reports.recv() => Input::Event(event),
+                _ = ticks.tick() => Input::Event(Event::Tick),
+            };
+            match input {
+                Input::Opened(session, replies) => drop(sessions.insert(session, replies)),
+                Input::Closed(session) => {
+                    sessions.remove(&session);
+                    last_closed = Instant::now();
+                }
+                Input::Event(event) => core.handle(clock::now(), event, &mut effects),
+            }
+            // If a queue is full, ending the workers' streams makes them send directly.
+            for effect in effects.drain(..) {
+                let is_queued = match effect {
+                    Effect::Forward(sum, payload) => forward.try_send((sum, payload)).is_ok(),
+                    Effect::Reply(session, reply) => sessions
+                        .get(&session)
+                        .is_none_or(|replies| replies.try_send(reply.into()).is_ok() || replies.is_closed()),
+                };
+                if !is_queued {
+                    sessions.clear();
+                }
+            }
+        }
+    }
+
+    /// Forgets a task, unless a new stream is about to use it.
+    fn retire(&self, key: Key) -> bool {
+        let mut tasks = self.tasks.lock();
+        tasks.get(&key).is_some_and(|task| task.strong_count() == 1) && tasks.remove(&key).is_some()
+    }
+
+    /// Sends sums to a shard and reports the results, on a new stream after each failure.
+    async fn forward_sums(
+        &self,
+        shard: ShardId,
+        address: &str,
+        mut sums: mpsc::Receiver<Forward>,
+        report: mpsc::Sender<Event>,
+    ) {
+        while let Some(first) = sums.recv().await {
+            let Err(error) = async {
+                let (sender, receiver) = timeout(CONNECT_TIMEOUT, self.open_stream(shard, address)).await??;
+                tokio::select! {
+                    failed = self.write_sums(shard, sender, first, &mut sums) => failed,
+                    failed = self.read_results(receiver, &report) => failed,
+                }
+            }
+            .await;
+            tracing::debug!(%shard, %error, "the stream for this node's sums has ended");
+            while sums.try_recv().is_ok() {}
+            // The receiver is part of the same task.
+            let _ = report.send(Event::ShardFailed).await;
+        }
+    }
+
+    async fn open_stream(
+        &self,
+        shard: ShardId,
+        address: &str,
+    ) -> anyhow::Result<(FrameSender, FrameReceiver)> {
+        let server = self.cluster.server_of(shard);
+        let mut known = self.connections[server.index()].lock().await;
+        let connection = match known.clone().filter(|connection| !connection.is_closed()) {
+            Some(connection) => connection,
+            None => known
+                .insert(self.endpoint.connect_to(address, Role::Server(server), CONNECT_TIMEOUT).await?)
+                .clone(),
+        };
+        Ok(connection.open_stream(Priority::Normal).await?)
+    }
+
+    async fn write_sums(
+        &self,
+        shard: ShardId,
+        mut sender: FrameSender,
+        mut next: Forward,
+        later: &mut mpsc::Receiver<Forward>,
+    ) -> anyhow::Result<Infallible> {
+        let mut header = AlignedVec::new();
+        self.envelope.header(Body::OpenCalls { shard }).encode(&mut header)?;
+        sender.send(&header, []).await?;
+        loop {
+            let (sum, payload) = next;
+            let &(worker, incarnation, _) = sum.chunks.first().context("a sum has no chunks")?;
+            self.meters.add_node_sum(sum.payload_bytes());
+            Envelope { worker, incarnation, ..self.envelope }
+                .header(Body::NodeSum(sum))
+                .encode(&mut header)?;
+            sender.send(&header, payload.into_iter().map(Bytes::from_owner)).await?;
+            next = later.recv().await.context("the task has ended")?;
+        }
+    }
+
+    async fn read_results(
+        &self,
+        mut receiver: FrameReceiver,
+        report: &mpsc::Sender<Event>,
+    ) -> anyhow::Result<Infallible> {
+        let mut buffer = AlignedVec::new();
+        loop {
+            let header =
+                receiver.header(HEADER_BYTES_MAX, &mut buffer).await?.context("the shard has ended it")?;
+            match Header::decode(header)?.body {
+                Body::ChunkResult(result) => {
+                    let payload = read_blob(&mut receiver, result.payload_bytes()).await?;
+                    self.meters.add_node_sum(result.payload_bytes());
+                    report.send(Event::Result(result, vec![payload])).await?;
+                }
+                Body::Alive => {}
+                other => bail!("the shard has answered with {}", other.name()),
+            }
+        }
+    }
+}
+
+async fn read_summands(
+    session: SessionId,
+    Envelope { worker, incarnation, .. }: Envelope,
+    mut receiver: FrameReceiver,
+    task: &mpsc::Sender<Input>,
+) -> Result<(), SessionError> {
+    let mut buffer = AlignedVec::new();
+    while let Some(header) = receiver.header(HEADER_BYTES_MAX, &mut buffer).await? {
+        let (chunk, members) = match Header::decode(header).map_err(|error| invalid(error.to_string()))?.body
+        {
+            Body::Summand { chunk, members } => (*chunk, members),
+            other => return Err(SessionError::Refused(forbidden(Role::Worker(worker), &other))),
+        };
+        chunk.check(worker, Codecs::default()).map_err(invalid)?;
+        let payload = read_blob(&mut receiver, chunk.payload_bytes()).await?;
+        let summand = Summand { session, worker, incarnation, members, chunk, payload };
+        let _ = task.send(Input::Event(Event::Summand(Box::new(summand)))).await;
+    }
+    Ok(())
+}
