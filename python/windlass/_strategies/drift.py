@@ -18,6 +18,8 @@ HINT = (
 _TOLERANCE = 1e-5
 # A fingerprint reads the whole model, so it is taken once in this many steps, and more often at the start.
 _INTERVAL = 64
+# Rows of this length are added in float32, which is faster, and rounds far less than the tolerance.
+_ROW = 256
 
 
 def is_due(steps: int) -> bool:
@@ -34,8 +36,12 @@ def fingerprint(replica: Replica) -> Fingerprint:
 def _summarize(array: NDArray[Any]) -> NDArray[np.float64]:
     flat = np.ascontiguousarray(array).reshape(-1)
     flat = flat.view(flat.real.dtype)
-    squares = np.einsum("i,i", flat, flat, dtype=np.float64, casting="same_kind")
-    return np.array([flat.sum(dtype=np.float64), np.sqrt(squares), flat.size])
+    split = flat.size - flat.size % _ROW if flat.dtype == np.float32 else 0
+    rows, rest = flat[:split].reshape(-1, _ROW), flat[split:]
+    total = np.einsum("ij->i", rows).sum(dtype=np.float64) + rest.sum(dtype=np.float64)
+    squares = np.einsum("ij,ij->i", rows, rows).sum(dtype=np.float64)
+    squares += np.einsum("i,i", rest, rest, dtype=np.float64, casting="same_kind")
+    return np.array([total, np.sqrt(squares), flat.size])
 
 
 def check(fingerprints: dict[int, Fingerprint]) -> None:
