@@ -21,7 +21,7 @@ const SEEDS: &str = "0..8000";
 /// does not end.
 const HUNT_WITHIN: Duration = Duration::from_secs(900);
 /// These the hunt has to notice by itself.
-const BY_THE_HUNT: [&str; 66] = [
+const BY_THE_HUNT: [&str; 68] = [
     // The duplicate check.
     "duplicate-taken",
     // The order of acknowledgement.
@@ -76,6 +76,8 @@ const BY_THE_HUNT: [&str; 66] = [
     "call-waits-for-finished",
     "call-overflow-in-residual",
     "call-residual-dropped",
+    "node-sum-waits-for-displaced",
+    "node-sum-never-declined",
     "checkpoint-of-the-last-publication",
     "checkpoint-signal-late",
     "rollback-before-the-checkpoint",

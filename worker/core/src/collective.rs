@@ -1,7 +1,7 @@
 //! Cuts one collective call into chunks, paces them, and assembles their results.
 //!
 //! Chunk i goes to the i-th shard after the group's first, and each shard has a window of chunks in flight. How a call
-//! is cut depends neither on the number of shards nor on the rank, so all members cut alike.
+//! is cut depends only on the call and the plan, so all members cut alike.
 
 mod compressor;
 mod cutting;
@@ -148,7 +148,7 @@ impl<'a> Collective<'a> {
 
     /// A reduce that has no note yet. Only gradients have a compressor.
     fn of_elements(
-        context: Context,
+        mut context: Context,
         buffers: Buffers<'a>,
         lengths: Vec<usize>,
         of_member: (f64, Option<CallWork>),
@@ -157,6 +157,7 @@ impl<'a> Collective<'a> {
         let compressor = compressor.filter(|_| context.codecs != Codecs::default());
         let tensors = compressor.is_some().then(|| cutting::hash(&lengths));
         let operation = Operation::Mean { elements: lengths.iter().sum::<usize>() as u64, tensors };
+        context.chunking = context.chunking.fitted_to(&operation);
         let mut chunks = context.chunking.cut(&lengths, compressor.is_some());
         if context.chunking.is_summed(&operation) {
             chunks.insert(0, Vec::new());
@@ -173,8 +174,9 @@ impl<'a> Collective<'a> {
     }
 
     /// A call on tensors that have passed [`Tensors::check`]. It cannot be [restarted](Self::restart).
-    pub fn tensors(context: Context, tensors: Tensors<'a>, receivers: Option<Vec<WorkerId>>) -> Self {
+    pub fn tensors(mut context: Context, tensors: Tensors<'a>, receivers: Option<Vec<WorkerId>>) -> Self {
         let operation = tensors.operation(receivers);
+        context.chunking = context.chunking.fitted_to(&operation);
         let chunks = tensors.chunks(context.chunking) + usize::from(context.chunking.is_summed(&operation));
         Self { tensors: Some(tensors), ..Self::new(context, operation, &[], 0, chunks) }
     }

@@ -90,9 +90,11 @@ struct Streams {
 
 impl Group {
     pub(super) fn new(group: wire::Group, plan: &Plan, route: Arc<Route>, watch: Arc<RunWatch>) -> Self {
-        let chunking = Chunking::new(plan.codecs.push, group.members.len())
-            .with_node_sums(plan.summed_nodes().is_some())
-            .with_window(plan.cluster.shard_servers(), plan.cluster.shards_per_server, route.round_trip);
+        let chunking = Chunking::new(plan.codecs.push, group.members.len()).on_nodes_of(plan).with_window(
+            plan.cluster.shard_servers(),
+            plan.cluster.shards_per_server,
+            route.round_trip,
+        );
         let (next, step, streams, timeout) = Default::default();
         Self { calls: Calls { group, route, watch, chunking, next, step, streams, timeout } }
     }

@@ -95,7 +95,14 @@ impl Config {
         let (elements, window) = (64 << rng.below(3), 1 + rng.below(8) as u32);
         Self {
             plan,
-            chunking: Chunking { elements, first_bytes: 16, bytes: 40, window, summed_from: None },
+            chunking: Chunking {
+                elements,
+                first_bytes: 16,
+                bytes: 40,
+                window,
+                summed_from: None,
+                server_nodes: 1,
+            },
             lengths: (0..=rng.below(3)).map(|_| training(rng)).collect(),
             publishes_midway: rng.below(3) == 0,
             breaks: pick(rng, &[0, 10, 60]),

@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use windlass_common::codec::Codec;
 use windlass_common::placement::BLOCK;
-use windlass_common::wire::{CHUNK_ELEMENTS_MAX, NOTE_BYTES_MAX, Operation, SEGMENTS_MAX, WINDOW_BYTES_MAX};
+use windlass_common::plan::Plan;
+use windlass_common::wire::{
+    CHUNK_ELEMENTS_MAX, NOTE_BYTES_MAX, Operation, SEGMENTS_MAX, WINDOW_BYTES_MAX, WINDOW_MAX,
+};
 
 /// The elements in a usual chunk, which are 128 KiB in f32. It stays in a core's cache, and on a slow link the first
 /// result comes back early.
@@ -20,6 +23,10 @@ const SERVER_WINDOW_MIN: u32 = 4;
 const NEAR_SERVER_WINDOW_MAX: u32 = 8;
 /// A sum per node costs a round trip, which a call of less than 64 KiB does not make up for.
 const SUMMED_ELEMENTS_MIN: u64 = 1 << 14;
+/// A step waits for the node with the most chunks, so short calls have smaller ones, until each node has this many. With 2
+/// million parameters on six nodes, that makes a step 5% faster.
+const CHUNKS_PER_NODE_MIN: u64 = 32;
+const SHRINK_MAX: u64 = 4;
 const LINK_BYTES_PER_S: f64 = 1e9 / 8.0;
 
 /// The sizes of chunks, and how many are in flight.
@@ -35,6 +42,8 @@ pub struct Chunking {
     pub window: u32,
     /// If the run has sums per node, the fewest elements of a call that uses them. Its chunk 0 is then empty.
     pub summed_from: Option<u64>,
+    /// The number of nodes with a server, or 1 if that is unknown.
+    pub server_nodes: u32,
 }
 
 /// The part of one piece that lies in one chunk.
@@ -61,12 +70,31 @@ impl Chunking {
         let is_compact = push.fixed_bytes(ELEMENTS as u64).is_none_or(|bytes| bytes < 2 * ELEMENTS as u64);
         let elements =
             if is_compact || members > MEMBERS_MAX { CHUNK_ELEMENTS_MAX as usize } else { ELEMENTS };
-        Self { elements, first_bytes: NOTE_BYTES_MAX, bytes: 4 * elements, window: 1, summed_from: None }
+        Self {
+            elements,
+            first_bytes: NOTE_BYTES_MAX,
+            bytes: 4 * elements,
+            window: 1,
+            summed_from: None,
+            server_nodes: 1,
+        }
     }
 
-    /// Sets whether the run has sums per node.
-    pub fn with_node_sums(self, has_sums: bool) -> Self {
-        Self { summed_from: has_sums.then_some(SUMMED_ELEMENTS_MIN), ..self }
+    /// Takes the nodes of this run into account.
+    pub fn on_nodes_of(self, plan: &Plan) -> Self {
+        let server_nodes = plan.topology.node_count().unwrap_or(1).min(plan.cluster.shard_servers());
+        Self { summed_from: plan.summed_nodes().map(|_| SUMMED_ELEMENTS_MIN), server_nodes, ..self }
+    }
+
+    /// The sizes for one call. Two nodes have the same traffic however the chunks are divided between them.
+    pub(super) fn fitted_to(self, operation: &Operation) -> Self {
+        let Some(elements) = operation.summable_elements().filter(|_| self.server_nodes > 2) else {
+            return self;
+        };
+        let balanced = CHUNKS_PER_NODE_MIN * u64::from(self.server_nodes) * self.elements as u64;
+        let shrink = balanced.div_ceil(elements.max(1)).next_power_of_two().min(SHRINK_MAX) as usize;
+        let window = WINDOW_MAX.min(self.window * shrink as u32);
+        Self { elements: self.elements / shrink, bytes: self.bytes / shrink, window, ..self }
     }
 
     /// Whether the nodes add up this call. Its chunk 0 then only establishes which members take part.
@@ -145,6 +173,17 @@ mod tests {
     fn a_coded_chunk_has_a_bounded_number_of_segments() {
         let chunks = Chunking::new(Codec::F32, 2).cut(&[1; SEGMENTS_MAX + 1], true);
         assert_eq!(Vec::from_iter(chunks.iter().map(Vec::len)), [SEGMENTS_MAX, 1]);
+    }
+
+    #[test]
+    fn a_short_call_over_many_nodes_has_smaller_chunks() {
+        let sizes = |(server_nodes, elements)| {
+            let chunking = Chunking { server_nodes, window: 100, ..Chunking::new(Codec::F32, 6) };
+            let fitted = chunking.fitted_to(&Operation::Mean { elements, tensors: None });
+            (fitted.bytes >> 10, fitted.window)
+        };
+        let cases = [(6, 0), (6, 2_000_000), (6, 4_000_000), (6, 7_000_000), (2, 1000)];
+        assert_eq!(cases.map(sizes), [(32, 256), (32, 256), (64, 200), (128, 100), (128, 100)]);
     }
 
     #[test]
