@@ -1,4 +1,4 @@
-# Trains on three pods that share a volume. Each pod runs a worker, and the first two also run a server.
+# Trains on three pods that share a volume. Each pod runs a worker and a server.
 #   kubectl apply -f job.yaml
 #   kubectl logs -f --tail=-1 -l job-name=digits,batch.kubernetes.io/job-completion-index=0
 # README.md explains how to build the image and which volume claims to create.
