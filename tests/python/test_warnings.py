@@ -2,9 +2,12 @@
 
 import re
 
+import numpy as np
 import pytest
 import ranks
 from workspace import requires
+
+from windlass._runtime._fingerprint import are_equal, of_dataset
 
 TORCH = """
 import itertools, torch, windlass.torch
@@ -68,6 +71,12 @@ TORCH_CASES = {
         MANUAL.format(edit="nn.utils.clip_grad_norm_(model.parameters(), 1)"),
         "",
         "clipping applies to each worker's own",
+    ),
+    "clamped manual gradients": (MANUAL.format(edit="bias.grad = bias.grad.clamp(0, 1)"), "", "any clipping"),
+    "clipping hook": (
+        "model[1].bias.register_hook(torch.sign)\ntrain(join())",
+        "",
+        "hooks on parameters run",
     ),
     "cross-entropy": (CROSS_ENTROPY.format("") + "\ntrain(join())", "", None),
     "class weights": (CROSS_ENTROPY.format("torch.rand(3)") + "\ntrain(join())", "", "has class weights"),
@@ -205,6 +214,20 @@ def test_ranks_that_list_their_data_in_different_orders(workspace):
         optimizer.step()
     """
     assert "is in another order" in ranks.train(workspace, source, "--workers 2 --sync-every 2").stderr
+
+
+@pytest.mark.parametrize(
+    "column",
+    [np.arange(1000), np.random.default_rng(0).random((1000, 3)), [(f"a/{n}.png", 0) for n in range(1000)]],
+    ids=["labels", "features", "files"],
+)
+def test_two_swapped_examples_change_the_fingerprint_of_a_dataset(column):
+    swapped = column.copy()
+    swapped[5:6], swapped[700:701] = column[700:701], column[5:6]
+    assert [are_equal(of_dataset(column), of_dataset(other)) for other in (column.copy(), swapped)] == [
+        True,
+        False,
+    ]
 
 
 ARRAYS = """

@@ -123,11 +123,6 @@ fn describe_strategy(plan: &Plan) -> Option<String> {
     }
     let is_sync = matches!(plan.mode, Mode::Sync { .. }) && plan.training.interval.is_none();
     let description = match (share, is_sync) {
-        // No framework reveals every loss for which averaging is not exact.
-        (Share::Average, _) if plan.cluster.workers > 1 => {
-            "workers average their gradients, and each runs the script's optimizer; as under DDP, this matches one \
-             process only if the loss is a mean of per-example losses"
-        }
         (Share::Average, _) => "workers average their gradients, and each runs the script's optimizer",
         (Share::Updates, false) => {
             "workers run the script's optimizer and push the change in their parameters"
@@ -141,7 +136,11 @@ fn describe_strategy(plan: &Plan) -> Option<String> {
             "workers push gradients, and the servers run the optimizer; clipping applies to each worker's gradient"
         }
     };
-    Some(format!("strategy: share=\"{share}\" ({description})"))
+    // No framework reveals every loss and every hook for which averaging is not exact.
+    let condition = (is_sync && plan.cluster.workers > 1).then_some(
+        "\n  as under DDP, an average is exact only if the loss is a mean of per-example losses, and no hook clips gradients",
+    );
+    Some(format!("strategy: share=\"{share}\" ({description}){}", condition.unwrap_or_default()))
 }
 
 /// The command that repeats a run which is not a script. `flags` are those that its plan does not store.

@@ -41,7 +41,8 @@ def record(kind: Kind, key: str, value: Any) -> None:
 
 def record_dataset(key: str, dataset: Any) -> None:
     """Records a dataset that the workers partition by position."""
-    record("datasets", key, [[len(dataset)], *_fingerprint.of_dataset(dataset)])
+    if len(_records.get("datasets", ())) < _RECORDS_MAX:
+        record("datasets", key, [[len(dataset)], *_fingerprint.of_dataset(dataset)])
 
 
 def compare(link: Launcher) -> None:

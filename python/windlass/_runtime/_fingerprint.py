@@ -16,18 +16,24 @@ import numpy as np
 
 from .._state._objects import is_instance
 
-# For each column, one number per sampled row.
+# For each column, one number per sampled row, and for a dataset some that cover all rows.
 Fingerprint = list[list[float]]
 _TEXT = (str, bytes, os.PathLike)
 
 _COLUMNS_MAX, _ROWS_MAX, _ELEMENTS_MAX, _DEPTH_MAX = 16, 32, 1024, 6
+# Of a column with more elements or more names, only every n-th row is covered.
+_COVERED_ELEMENTS_MAX, _COVERED_NAMES_MAX = 1 << 22, 1 << 17
 # Preprocessing may round differently on another CPU.
 _TOLERANCE = 1e-4
 
 
 def of_dataset(dataset: Any) -> Fingerprint:
     """Summarizes the columns of a dataset that have an entry for each example, such as its file names."""
-    return _summarize(_dataset_columns(dataset, len(dataset), _DEPTH_MAX), is_exact=False)
+    columns = list(itertools.islice(_dataset_columns(dataset, len(dataset), _DEPTH_MAX), _COLUMNS_MAX))
+    samples = _summarize(iter(columns), is_exact=False)
+    found = (sample + _of_all_rows(column) for sample, column in zip(samples, columns, strict=True))
+    # Fewer digits keep the fingerprint short as text.
+    return [[float(f"{number:.7g}") for number in column] for column in found]
 
 
 def of_batch(batch: Any) -> Fingerprint:
@@ -114,6 +120,32 @@ def _summarize(columns: Iterator[Any], is_exact: bool) -> Fingerprint:
         return [_number(value, is_exact) for value in values]
 
     return [sample(column) for column in itertools.islice(columns, _COLUMNS_MAX)]
+
+
+def _of_all_rows(column: Any) -> list[float]:
+    """Notices a few swapped rows between the sampled ones, in an array or a list of file names."""
+    if isinstance(column, list | tuple):
+        rows = column[:: 1 + len(column) // _COVERED_NAMES_MAX]
+        names = (row[0] if isinstance(row, list | tuple) and row else row for row in rows)
+        text = " ".join(
+            os.path.basename(str(name)[-256:]) for name in names if isinstance(name, str | os.PathLike)
+        )
+        return [_number(text, is_exact=True)]
+    if not _is_array(column) or not len(column) or math.prod(column.shape[1:]) > _COVERED_ELEMENTS_MAX:
+        return []
+    part = column[:: 1 + math.prod(column.shape) // _COVERED_ELEMENTS_MAX]
+    if is_instance(part, "torch", "Tensor"):
+        part = part.detach().cpu()
+        part = part.abs().double() if part.is_floating_point() or part.is_complex() else part
+    array = np.asarray(part)
+    if array.dtype.kind in "biu":
+        return [_number(array.tobytes(), is_exact=True)]
+    if array.dtype.kind not in "fc":
+        return []
+    magnitudes = np.nan_to_num(np.log1p(np.abs(array)), posinf=1).sum(tuple(range(1, array.ndim)), np.float64)
+    return [
+        float(block @ np.linspace(1, 2, len(block))) for block in np.array_split(magnitudes, _ROWS_MAX // 4)
+    ]
 
 
 def _number(value: Any, is_exact: bool, depth: int = _DEPTH_MAX) -> float:

@@ -63,6 +63,11 @@ def may_have_gradient_hooks(parameter: torch.Tensor) -> bool:
     return bool(getattr(parameter, "_post_accumulate_grad_hooks", True))
 
 
+def has_hooks(parameter: torch.Tensor) -> bool:
+    """Whether any hook is known to see the parameter's gradient during a backward pass."""
+    return any(getattr(parameter, name, None) for name in ("_backward_hooks", "_post_accumulate_grad_hooks"))
+
+
 def backward_pass_id() -> int:
     """Identifies the backward pass in progress. Reentrant activation checkpointing nests them."""
     return torch._C._current_graph_task_id()

@@ -9,7 +9,7 @@ import torch
 from torch.optim import Optimizer
 
 from ..._batches import Batch
-from ..._errors import warn
+from ..._errors import note, warn
 from ..._strategies import Average
 from .. import _compat, _registry
 from .._model._replica import TorchReplica
@@ -32,6 +32,8 @@ class AverageTraining(Training):
         super().__init__(strategy, replica)
         self._structure = self._current_structure()
         self._loss_check = LossCheck()
+        # Whether a backward pass has averaged gradients since the last step.
+        self._has_averaged_backward = False
         # Activation checkpointing looks up rows during the backward pass, for which the client must be free.
         self._early = EarlySending(strategy.launcher.overlaps and not replica.tables)
         # The loaders that the latest batches came from, and whether a gradient has been computed on those.
@@ -74,6 +76,7 @@ class AverageTraining(Training):
     def backward(self, run_backward: Callable[[], None], roots: Any, loss: float | None) -> None:
         if is_check_due(self.strategy.progress.steps) and self.strategy.launcher.size > 1:
             self._check_loss(roots)
+            self._check_hooks()
         self._check_batches_are_known()
         self.strategy.prepare()
         self.steps.before_backward()
@@ -96,6 +99,7 @@ class AverageTraining(Training):
             self._has_local_gradients = True
         else:
             self._finish(exchange or self._begin(self._weight(), reported))
+            self._has_averaged_backward = True
         self.steps.on_backward(loss)
 
     def _check_loss(self, loss: Any) -> None:
@@ -104,6 +108,14 @@ class AverageTraining(Training):
         key = f"{progress.training}:{progress.steps}:{batches[0].offset}" if is_even else None
         shapes = {tuple(parameter.shape) for parameter in self.replica.parameters().values()}
         self._loss_check.run(loss, max(self._weight(), 1), shapes, key)
+
+    def _check_hooks(self) -> None:
+        proxies = {id(module.proxy) for module in self.replica.table_modules.values()}
+        if any(_compat.has_hooks(p) for p in self._trained().values() if id(p) not in proxies):
+            note(
+                "hooks on parameters run before the gradients are averaged, as under DDP, so any clipping in "
+                "them applies to each worker's own gradient"
+            )
 
     def _check_batches_are_known(self) -> None:
         self._unused.clear()
@@ -130,6 +142,17 @@ class AverageTraining(Training):
                 "clipping applies to each worker's own gradient",
                 hint="compute them with backward(), which averages them first",
             )
+        elif (
+            is_set_by_hand
+            and gradients
+            and not self._has_averaged_backward
+            and not self._has_local_gradients
+            and self.strategy.launcher.size > 1
+        ):
+            note(
+                "gradients that the script sets by hand are averaged in optimizer.step(), so any clipping "
+                "before that applies to each worker's own gradient"
+            )
         if self._has_local_gradients or is_set_by_hand:
             self._exchange(1 if self._has_local_gradients else self._weight())
         return None
@@ -146,6 +169,7 @@ class AverageTraining(Training):
     def after_step(self, optimizer: Optimizer) -> None:
         self.steps.on_optimizer_step(optimizer)
         self._stepped.add(optimizer)
+        self._has_averaged_backward = False
         self._count_step(optimizer)
         self.strategy.after_step(0)
 
