@@ -219,6 +219,15 @@ def test_a_comparison_continues_without_repeating_a_finished_run(network, fault)
     assert re.search("vm0: .* cores?; vm1: .*; vm2: ", (network.home / "out/report.html").read_text())
 
 
+def test_a_comparison_uses_shared_memory_unless_it_is_turned_off(network):
+    for out, flag in ("on", ""), ("off", "--no-shared-memory"):
+        network.start(
+            f"compare --modes sync --no-baselines --out {out} {MODEL} {flag}", hosts="--hosts vm0"
+        ).finish()
+        (summary,) = network.home.glob(f"{out}/runs/*/summary.json")
+        assert (json.loads(summary.read_text())["shared_memory_bytes"] > 0) == (out == "on")
+
+
 def join(network, flags, on=(0, 1, 2), coordinator="vm0"):
     """Starts one rank on each of these VMs."""
     if not (network.home / "ids").exists():

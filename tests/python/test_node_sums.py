@@ -84,7 +84,7 @@ def test_sums_match_one_process_and_resume_bitwise_on_other_nodes(network, works
     assert network.vms[1].bytes_sent() < 1.3 * STEPS * MODEL_BYTES
 
     (workspace.path / "pause").touch()
-    arguments = ["run", "--checkpoint-every", "5", "--no-shared-memory", "--", *script]
+    arguments = ["run", "--checkpoint-every", "5steps", "--no-shared-memory", "--", *script]
     first = join(network, [0, 1, 1], *arguments)[0]
     first.until(lambda: "paused" in first.output and workspace.events("checkpoint"))
     for vm in network.vms:

@@ -44,7 +44,7 @@ def shared_mappings(pid):
 def test_concurrent_runs_give_the_model_of_quic(workspace, flags):
     runs = {"a": flags, "b": flags, "quic": f"{flags} --no-shared-memory"}
     processes = [start(workspace, *run) for run in runs.items()]
-    assert ["through shared memory" in process.finish().stdout for process in processes] == [
+    assert ["in shared memory" in process.finish().stdout for process in processes] == [
         True,
         True,
         False,
@@ -72,7 +72,7 @@ def test_a_server_that_cannot_allocate_a_window_uses_quic(workspace):
     "seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 13))]
 )
 def test_any_process_can_be_killed_and_no_memory_has_a_name(workspace, seed):
-    flags = "--model softmax --epochs 1 --workers 2 --checkpoint-every 100"
+    flags = "--model softmax --epochs 1 --workers 2 --checkpoint-every 100steps"
     start(workspace, "quic", f"{flags} --no-shared-memory").finish()
     launcher = start(workspace, "run", f"{flags} --step-time const:10ms")
     launcher.until(lambda: workspace.events("checkpoint"))

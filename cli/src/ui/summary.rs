@@ -119,14 +119,15 @@ fn work(summary: &Summary) -> Rows {
 
 fn traffic(summary: &Summary) -> Rows {
     let both = |up: u64, down: u64| format!("{} up, {} down", bytes(up as f64), bytes(down as f64));
+    let label = if summary.shared_memory_bytes > 0 { "workers' traffic" } else { "network traffic" };
     let if_used = |count: u64| (count > 0).then(|| bytes(count as f64));
     let (up, down) = (summary.payload_bytes_up, summary.payload_bytes_down);
     let bandwidth = (summary.training_s > 0.0)
         .then(|| format!(" ({}/s)", bytes((up + down) as f64 / summary.training_s)));
     vec![
         ("payload", Some(both(up, down) + &bandwidth.unwrap_or_default())),
-        ("network traffic", Some(both(summary.wire_bytes_up, summary.wire_bytes_down))),
-        ("  through shared memory", if_used(summary.shared_memory_bytes)),
+        (label, Some(both(summary.wire_bytes_up, summary.wire_bytes_down))),
+        ("  in shared memory", if_used(summary.shared_memory_bytes)),
         ("sums between nodes", if_used(summary.node_sum_bytes)),
     ]
 }

@@ -77,16 +77,7 @@ pub(crate) struct ShardHandle {
 impl ShardHandle {
     /// Handles a request, or puts it into the queue once there is room.
     pub(crate) async fn request(&self, event: Event<Gradient>) {
-        // The work for a chunk does not depend on the size of the shard, and its payload is still in this core's cache.
-        let is_chunk = matches!(
-            event,
-            Event::Script(ScriptRequest {
-                kind: ScriptRequestKind::Chunk(..) | ScriptRequestKind::NodeSum(..),
-                ..
-            })
-        );
-        let is_large =
-            !is_chunk && self.intake.shape.values() > AT_ONCE_MAX || ids_in(&event) > IDS_AT_ONCE_MAX;
+        let is_large = self.intake.shape.values() > AT_ONCE_MAX || ids_in(&event) > IDS_AT_ONCE_MAX;
         let input = Input::Event(event, None);
         let input = if is_large { Some(input) } else { self.at_once(input) };
         let Some(Input::Event(event, _)) = input else { return };

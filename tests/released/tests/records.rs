@@ -39,8 +39,9 @@ fn check_lines<T: Serialize + DeserializeOwned>(name: &str) {
 fn summaries_round_trip() {
     for file in files("summary.json") {
         let (mut stored, written) = round_trip::<Summary>(&file, &fs::read_to_string(&file).unwrap());
-        // The first release did not have this key.
+        // Earlier releases did not have these keys.
         stored.as_object_mut().unwrap().entry("repeats").or_insert(false.into());
+        (stored["shared_memory_bytes"], stored["node_sum_bytes"]) = (0.into(), 0.into());
         assert_eq!(written, stored, "{}", file.display());
     }
 }

@@ -240,8 +240,9 @@ fn the_cases_cover_every_flag() {
     let command = args::command();
     let flags = command.find_subcommand("compare").unwrap().get_arguments().filter_map(clap::Arg::get_long);
     let cases = TRAINING_FLAGS.iter().chain(&EMULATION_FLAGS).chain(&COMPARISON_FLAGS).chain(&REJECTED_FLAGS);
-    // tests/python/test_hosts.py covers the flags that name hosts.
-    assert_eq!(BTreeSet::from_iter(flags), cases.map(|case| case.0).chain(args::HostFlags::NAMES).collect());
+    // tests/python/test_hosts.py covers the flags that name hosts, or make a difference only there.
+    let of_hosts = args::HostFlags::NAMES.into_iter().chain(["no-shared-memory"]);
+    assert_eq!(BTreeSet::from_iter(flags), cases.map(|case| case.0).chain(of_hosts).collect());
 }
 
 /// `windlass train` decides which modes a flag applies to. What changes a plan must also show in the report.

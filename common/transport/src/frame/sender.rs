@@ -317,13 +317,8 @@ async fn write_records(
         if !records.try_output() {
             write(stream, turn, patience, &mut records.output).await?;
             records.output.clear();
-            let waiting = async {
-                tokio::select! {
-                    () = records.output_when_possible() => Ok(()),
-                    stopped = stream.stopped() => check_stopped(stopped).and(Err(FrameError::Finished)),
-                }
-            };
-            patient(patience, None, waiting, |within| FrameError::NotTaken { within }).await?;
+            // Without the box, the future of every frame would be as large as this one.
+            Box::pin(wait_for_pages(stream, patience, records)).await?;
         }
         write(stream, turn, patience, &mut records.output).await?;
         records.output.clear();
@@ -331,6 +326,20 @@ async fn write_records(
             return Ok(());
         }
     }
+}
+
+async fn wait_for_pages(
+    stream: &quinn::SendStream,
+    patience: Option<Duration>,
+    records: &mut RecordWriter,
+) -> Result<(), FrameError> {
+    let waiting = async {
+        tokio::select! {
+            () = records.output_when_possible() => Ok(()),
+            stopped = stream.stopped() => check_stopped(stopped).and(Err(FrameError::Finished)),
+        }
+    };
+    patient(patience, None, waiting, |within| FrameError::NotTaken { within }).await
 }
 
 /// Succeeds if a stream has stopped because the peer has received all of it.

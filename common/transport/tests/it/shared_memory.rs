@@ -137,3 +137,14 @@ async fn a_reader_that_frees_no_pages_times_the_sender_out() {
     let sent = bounded(sender.send(b"frame", [payload(2 * WINDOW)])).await;
     assert!(matches!(sent, Err(FrameError::NotTaken { .. })));
 }
+
+#[tokio::test]
+async fn neither_side_waits_forever_for_the_other_half_of_the_offer() {
+    let pair = pair(Limits::default()).await;
+    bounded(pair.opened.accept_shared_memory()).await;
+    let offer = tokio::spawn(pair.accepted.clone().offer_shared_memory(Arc::new(Semaphore::new(1))));
+    bounded(transfer(&mut stream(&pair).await[1], MIB)).await;
+    pair.opened.close(0, "gone");
+    bounded(offer).await.unwrap();
+    assert_eq!(pair.opened.stats().shared_memory, 0);
+}

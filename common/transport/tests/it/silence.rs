@@ -213,6 +213,10 @@ async fn a_frame_that_stands_still_midway_is_given_up_and_says_where() {
         assert_eq!(receiver.changes(&mut [0; 9]).await.unwrap_err(), halted(FramePart::Payload, 5, 9));
         let (mut receiver, _scene) = raw(frame).await;
         header(&mut receiver).await.unwrap().unwrap();
+        let collected = receiver.with_payload(9, &mut Vec::new(), <[u8]>::len).await;
+        assert_eq!(collected.unwrap_err(), halted(FramePart::Payload, 5, 9));
+        let (mut receiver, _scene) = raw(frame).await;
+        header(&mut receiver).await.unwrap().unwrap();
         assert_eq!(receiver.skip_payload(6).await.unwrap_err(), halted(FramePart::Payload, 5, 6));
         assert_eq!(header(&mut receiver).await.unwrap_err(), FrameError::Interrupted);
     })
@@ -249,11 +253,30 @@ fn each_wait_is_known() {
         Some(rest.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect::<String>())
     };
     let found: BTreeSet<String> = sources.iter().flat_map(|s| s.lines()).filter_map(of_line).collect();
-    let by_deadline =
-        ["connect", "connect_to", "shutdown", "finish", "finish_if", "defer", "resolve", "received"];
-    let by_patience =
-        ["send", "send_changes", "begin", "chunk", "header", "payload", "changes", "skip_payload"];
-    let by_connection = ["accept", "accept_stream", "open_stream", "closed"];
+    let by_deadline = [
+        "connect",
+        "connect_to",
+        "shutdown",
+        "finish",
+        "finish_if",
+        "defer",
+        "resolve",
+        "received",
+        "accept_shared_memory",
+    ];
+    let by_patience = [
+        "send",
+        "send_changes",
+        "begin",
+        "chunk",
+        "header",
+        "payload",
+        "changes",
+        "skip_payload",
+        "payload_pieces",
+        "with_payload",
+    ];
+    let by_connection = ["accept", "accept_stream", "open_stream", "closed", "offer_shared_memory"];
     let known = by_deadline.iter().chain(&by_patience).chain(&by_connection);
     assert_eq!(found, known.map(|name| (*name).to_owned()).collect());
 }
