@@ -1,5 +1,6 @@
 """Workers reach the servers of their own node through shared memory, with the results of QUIC."""
 
+import contextlib
 import os
 import random
 import signal
@@ -24,8 +25,12 @@ def model(workspace, run):
 
 
 def children(process):
-    lists = Path(f"/proc/{process.pid}/task").glob("*/children")
-    return sorted(int(pid) for file in lists for pid in file.read_text().split())
+    found = []
+    for thread in os.listdir(f"/proc/{process.pid}/task"):
+        # Threads come and go.
+        with contextlib.suppress(OSError):
+            found += Path(f"/proc/{process.pid}/task/{thread}/children").read_text().split()
+    return sorted(map(int, found))
 
 
 def shared_mappings(pid):
