@@ -119,3 +119,10 @@ def test_the_streams_of_hugging_face_yield_each_example_once(workspace, flags):
     datasets = "stream.shuffle(), split(stream, rank, 2), split(stream.shuffle(), rank, 2)"
     epochs, errors = train(workspace, datasets, flags, setup)
     assert epochs == [ALL] * 6 and "warning" not in errors
+
+
+@pytest.mark.parametrize("flags", ["", pytest.param("--mode async", marks=pytest.mark.slow)])
+def test_two_swapped_examples_in_the_middle_of_a_stream_are_noticed(workspace, flags):
+    setup = "order = list(range(48))\nif rank: order[27], order[28] = 28, 27"
+    _, errors = train(workspace, "Stream(lambda: ({'id': i} for i in order))", flags, setup)
+    assert "some batches in the stream of worker 1 differ" in errors

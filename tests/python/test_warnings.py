@@ -78,6 +78,12 @@ TORCH_CASES = {
         "",
         "hooks on parameters run",
     ),
+    "opaque dataset": (
+        "class Lazy:\n  __len__, __getitem__ = lambda self: 16, lambda self, i: torch.ones(2) * i\n"
+        "loader = DataLoader(Lazy(), 4)\ntrain(join())",
+        "",
+        "cannot look into a dataset of type Lazy",
+    ),
     "cross-entropy": (CROSS_ENTROPY.format("") + "\ntrain(join())", "", None),
     "class weights": (CROSS_ENTROPY.format("torch.rand(3)") + "\ntrain(join())", "", "has class weights"),
     "padding": (CROSS_ENTROPY.format("ignore_index=0") + "\ntrain(join())", "", "ignores some targets"),

@@ -12,7 +12,7 @@ import zlib
 from pathlib import Path
 from typing import Any, Literal
 
-from .._errors import warn
+from .._errors import note, warn
 from .._windlass import RolledBack, RunEnded
 from . import _fingerprint
 from ._launcher import Launcher
@@ -29,7 +29,7 @@ _ARGUMENTS = sys.argv[1:]
 
 NORMALIZE_HINT = "to match that, sum the loss, and divide it by windlass.mean() of the total weight"
 
-Kind = Literal["datasets", "frozen", "loss factors", "loads"]
+Kind = Literal["datasets", "frozen", "loss factors", "loads", "streams"]
 _records: dict[str, dict[str, Any]] = {}
 
 
@@ -42,7 +42,13 @@ def record(kind: Kind, key: str, value: Any) -> None:
 def record_dataset(key: str, dataset: Any) -> None:
     """Records a dataset that the workers partition by position."""
     if len(_records.get("datasets", ())) < _RECORDS_MAX:
-        record("datasets", key, [[len(dataset)], *_fingerprint.of_dataset(dataset)])
+        columns = _fingerprint.of_dataset(dataset)
+        record("datasets", key, [[len(dataset)], *columns])
+        if not columns:
+            note(
+                f"Windlass cannot look into a dataset of type {type(dataset).__name__}, so it assumes that "
+                "all workers have its examples in the same order"
+            )
 
 
 def compare(link: Launcher) -> None:
@@ -112,6 +118,12 @@ def _differences(link: Launcher, own: dict[str, Any], first: dict[str, Any]) -> 
             "partitions overlap and miss examples"
         )
         found.append((problem, "sort lists of files, seed any split, and partition only common data"))
+    if any(ours != theirs for ours, theirs in pairs("streams")):
+        problem = (
+            f"some batches in the stream of {worker} differ from those of worker 0, so taking every n-th "
+            "batch repeats and misses examples, unless random augmentations are the only difference"
+        )
+        found.append((problem, "sort lists of files, and seed the stream's shuffles"))
     if any(ours != theirs for ours, theirs in pairs("frozen")):
         problem = f"the frozen parameters of {worker} differ from those of worker 0, and are not synchronized"
         found.append((problem, "load them on every worker"))

@@ -41,6 +41,16 @@ def of_batch(batch: Any) -> Fingerprint:
     return _summarize(_batch_columns(batch, 2 * _DEPTH_MAX), is_exact=True)
 
 
+def checksum(earlier: int, batch: Any) -> int:
+    """Extends a checksum by a sample of each tensor's elements, at little cost for a large batch."""
+    for column in itertools.islice(_batch_columns(batch, 2 * _DEPTH_MAX), _COLUMNS_MAX):
+        if _is_array(column):
+            column = column.reshape(-1)[:: 1 + math.prod(column.shape) // _ELEMENTS_MAX]
+        number = _number(column.to_numpy() if _is_table(column) else column, is_exact=True)
+        earlier = zlib.crc32(repr(number).encode(), earlier)
+    return earlier
+
+
 def fields_of(value: Any) -> list[Any]:
     """Returns the first items of a container, or whatever pickle would save of another object."""
     if isinstance(value, Mapping | list | tuple):

@@ -2,17 +2,19 @@
 
 Every worker reads all batches, and takes every n-th. That requires them to read the same stream, which their
 first batches show. If they do not, each worker trains on the whole of its own. Streams can also begin alike
-by chance, so ever fewer of the later batches are compared too, without waiting for the other workers.
+by chance, so ever fewer of the later batches are compared too, without waiting for the other workers. A
+checksum of the first epoch covers the batches in between.
 """
 
 import contextlib
+import functools
 import itertools
 import json
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from ..._errors import warn
-from ..._runtime import _fingerprint
+from ..._runtime import _agreement, _fingerprint
 from ..._runtime._fingerprint import Fingerprint
 from ..._runtime._launcher import rank, seed, world_size
 from ..._state import _random, _tree
@@ -27,6 +29,8 @@ _WAIT_SECONDS = 30
 _HINT = "if the script has split the stream, pass partition=False to join(); otherwise, seed its shuffles"
 # The number of later batches whose fingerprints a worker keeps posted.
 _SAMPLES_MAX = 32
+# A stream may never end, so its checksum is also compared after this many steps.
+_CHECKSUM_POSITIONS = (100, 1000, 10_000, 100_000)
 
 _numbers = itertools.count()
 
@@ -57,6 +61,7 @@ class Stream:
         return self._select(_read_groups(read, state), strategy, epoch)
 
     def _select(self, groups: Iterator[list[Any]], strategy: Strategy | None, epoch: int) -> Iterator[Any]:
+        checksum = 0
         with contextlib.closing(groups):  # type: ignore[type-var]
             for position, group in enumerate(groups):
                 # The other processes of a torchrun job could not learn the result.
@@ -67,6 +72,11 @@ class Stream:
                         self._compare_later([position, len(group), *group[:1]], strategy, f"{epoch}:end")
                     elif position.bit_count() == 1:
                         self._compare_later(group[:1], strategy, f"{epoch}:{position}")
+                    if epoch == 0 and self._is_common and self._is_identical:
+                        checksum = functools.reduce(_fingerprint.checksum, group, checksum)
+                        if len(group) < world_size() or position in _CHECKSUM_POSITIONS:
+                            _agreement.record("streams", f"{self._number}:{position}", checksum)
+                            _agreement.compare(strategy.launcher)
                 yield from group if self._is_common is False else group[rank() : rank() + 1]
 
     def _compare_first(self, batches: list[Any], strategy: Strategy, epoch: int) -> None:
