@@ -250,6 +250,11 @@ run.finish()
     ("start", "flags", "warning"),
     [
         ("run.arrays()", "", None),
+        (
+            "run.arrays(), windlass.shard(np.arange(21), labels=np.arange(21) % 2)",
+            "--partition dirichlet:1",
+            "omits 1 of the 21 examples",
+        ),
         ("", "--mode async", "that step is discarded"),
         ("run.arrays()", "--evaluate-every 9", "counts examples, and the run has only 8 examples"),
         ("run.arrays()", "--mode fedavg --evaluate-every 9", "counts rounds, and the run has only 1 round,"),
@@ -264,6 +269,7 @@ def test_arrays(workspace, start, flags, warning):
     [
         ("--workers 3", None),
         ("--clients 100", None),
+        ("--clients 70 --partition dirichlet:1 --validation 1000", "omits 60 of the 59000 examples"),
         ("--clients 10", "selects one of the 10 clients"),
         ("--clients 10 --fraction 0.1", None),
         ("--evaluate-every 5000", "`--evaluate-every 5000` counts rounds, and the run has only 20 rounds"),

@@ -243,6 +243,7 @@ impl RunConfig {
             )));
         }
         let split = dataset::split(plan, &loaded)?;
+        Self::note_omitted_examples(plan, examples);
         plan.data.path = utf8(&path)?;
         plan.data.fingerprint = if is_private { String::new() } else { dataset::fingerprint(&loaded) };
         if path.is_file() {

@@ -1,6 +1,6 @@
 //! Adjusts or points out settings that may not suit a run.
 
-use windlass_common::plan::{Mode, Plan, Scale};
+use windlass_common::plan::{Mode, Partition, Plan, Scale};
 
 use super::model_choice::DEFAULT_MODEL;
 use super::run_config::RunConfig;
@@ -47,6 +47,16 @@ impl RunConfig {
             remark_once(&format!(
                 "warning: the default `--fraction 0.1` selects one of the {clients} clients per round, so nothing is \
                  averaged\nhint: pass `--fraction 1` to train all clients in every round"
+            ));
+        }
+    }
+
+    /// Points out the examples that are left over when they are divided into equal parts.
+    pub(super) fn note_omitted_examples(plan: &Plan, examples: u64) {
+        let (partition, unused) = (&plan.clients.partition, examples % u64::from(plan.clients.count));
+        if matches!(partition, Partition::Dirichlet { .. }) && unused > 0 {
+            remark_once(&format!(
+                "note: `--partition {partition}` makes equal parts, and omits {unused} of the {examples} examples"
             ));
         }
     }

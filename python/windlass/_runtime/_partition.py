@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from .._errors import refused
+from .._errors import note, refused
 from .._windlass import partition as split_examples
 from ._launcher import worker_info
 
@@ -30,7 +30,10 @@ def rows(length: int, labels: Labels | None = None) -> NDArray[np.int64]:
         return np.sort(np.random.default_rng(seed).permutation(length)[rank % size :: size])
     needs_labels = not partition.startswith("lognormal")
     classes = _classes(length, labels, partition) if needs_labels else np.zeros(length, np.uint32)
-    return np.sort(split_examples(partition, classes, seed, clients)[rank]).astype(np.int64)
+    parts = split_examples(partition, classes, seed, clients)
+    if unused := length - sum(map(len, parts)):
+        note(f"`--partition {partition}` makes equal parts, and omits {unused} of the {length} examples")
+    return np.sort(parts[rank]).astype(np.int64)
 
 
 def _classes(length: int, labels: Labels | None, partition: str) -> NDArray[np.uint32]:
