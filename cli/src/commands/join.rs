@@ -10,7 +10,7 @@ use windlass_transport::CongestionControl;
 use super::{hosted, train};
 use crate::args::{Given, JoinFlags};
 use crate::config::RunConfig;
-use crate::error::{Failure, OrExit, Outcome, interrupted};
+use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::dataset::is_built_in;
 use crate::launcher::rendezvous::{Node, Rank, Rendezvous, notices, registration, shared};
 use crate::launcher::signals::Interrupts;
@@ -62,10 +62,7 @@ pub(super) async fn run(flags: &JoinFlags, given: Given, started: SystemTime) ->
             "{run} is complete\nTo join a new run of this name, remove that directory on every node.\n"
         ));
     }
-    config.nodes = tokio::select! {
-        nodes = registration::register(&config, run, &node) => nodes?,
-        () = interrupts.next() => return Err(interrupted()),
-    };
+    config.nodes = interrupts.race(registration::register(&config, run, &node)).await??;
     let options =
         LaunchOptions { node: Some(node.clone()), ..LaunchOptions::from_flags(&flags.train, started) };
     if node.rank.rank > 0 {
