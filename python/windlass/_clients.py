@@ -13,6 +13,7 @@ from numpy.typing import ArrayLike
 from ._errors import refused, warn, with_hint
 from ._runtime import _agreement
 from ._runtime._federation import discard_update
+from ._runtime._generators import find_generators, recording_draws
 from ._runtime._launcher import launcher, launcher_if_training
 from ._session import session
 from ._state import _random
@@ -55,6 +56,7 @@ class ClientCalls:
         with _random.preserved():
             self._seeds = _random.draw_seeds()
         self._count = 0
+        self._generators: list[Any] = []
 
     @contextlib.contextmanager
     def client(self, *numbers: int) -> Iterator[None]:
@@ -64,14 +66,18 @@ class ClientCalls:
             yield
             return
         self._count += 1
-        if self._count in _agreement.STEPS:
-            _agreement.compare(link)
+        # A script may create its generator during the first call.
+        if self._count <= 2 and link.size > 1:
+            self._generators = find_generators()
         _random.reseed(*self._seeds, 1, *numbers)
         session.client_log = functools.partial(_log, run)
         try:
-            yield
+            with recording_draws(self._generators if self._count <= max(_agreement.STEPS) else []):
+                yield
         finally:
             session.client_log = None
+        if self._count in _agreement.STEPS:
+            _agreement.compare(link)
 
     def finish(self) -> None:
         """Makes all workers draw the same numbers again. Call this before leaving the run."""
@@ -111,7 +117,8 @@ def train_clients(
         rounded, and never pass through a server optimizer.
 
     Raises:
-        Refused: If `clients` or `rounds` is less than 1, or the mode is not federated.
+        Refused: If `clients` or `rounds` is less than 1, the mode is not federated, or a client has no
+            examples.
         RunEnded: If training diverges, the run fails, or the servers cannot be reached.
 
     Example:
@@ -138,6 +145,11 @@ def train_clients(
         with calls.client(client, round_):
             trained, examples, metrics = fit(layout.unpack(values), config)
         if run is not None:
+            if examples < 1:
+                raise refused(
+                    f"fit() returned {examples} examples for client {client} in round {round_}",
+                    hint="give every client at least one example, or use fewer clients",
+                )
             _log_metrics(run, metrics)
         delta = np.empty_like(values)
         layout.pack(trained, delta)

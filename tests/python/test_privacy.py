@@ -9,6 +9,7 @@ import ranks
 from studies import finish
 from workspace import requires
 
+needs_torch = [requires("torch"), pytest.mark.ci]
 needs_opacus = [requires("torch", "opacus"), pytest.mark.ci]
 
 # Each step appends its noise, its batch's examples and the accountant's count. Feature 0 is the example's id.
@@ -179,3 +180,42 @@ def test_simulated_clients_draw_their_own_numbers_on_any_number_of_workers(works
     first, second = (workspace.model(f"run{workers}")["parameter0"] for workers in (1, 4))
     assert len(np.unique(first)) == 16 and np.array_equal(first, second)
     assert '"inside"' in (workspace.path / "run4/events.jsonl").read_text()
+
+
+OWN_GENERATOR = """
+import random, numpy as np, windlass
+{setup}
+def fit(parameters, config):
+    k = config["client"]
+    return [parameters[0] + {draw}], {examples}, {{}}
+windlass.train_clients(fit, [np.zeros(1)], clients=4, rounds=1)
+"""
+TORCH_GENERATOR = "import torch; g = torch.Generator().manual_seed(0)"
+
+
+@pytest.mark.parametrize(
+    ("setup", "draw", "is_repeated"),
+    [
+        ("g = np.random.default_rng(0)", "g.random(k + 1).sum()", True),
+        ("g = np.random.RandomState(0)", "g.rand()", True),
+        ("g = random.Random(0)", "g.random()", True),
+        ("g = np.random.default_rng()", "g.random()", False),
+        ("g = [np.random.default_rng(k) for k in range(4)]", "g[k].random() + np.random.rand()", False),
+        pytest.param(TORCH_GENERATOR, "torch.rand((), generator=g).item()", True, marks=needs_torch),
+        pytest.param(
+            TORCH_GENERATOR, "torch.rand((), generator=g.manual_seed(k)).item()", False, marks=needs_torch
+        ),
+    ],
+)
+def test_clients_that_repeat_the_numbers_of_the_scripts_generator_get_a_warning(
+    workspace, setup, draw, is_repeated
+):
+    script = OWN_GENERATOR.format(setup=setup, draw=draw, examples=1)
+    done = workspace.train(script, "--mode fedavg --workers 2")
+    assert ("they draw the same numbers" in done.stderr) == is_repeated
+
+
+def test_a_client_without_examples_is_named(workspace):
+    script = OWN_GENERATOR.format(setup="", draw=1, examples="abs(k - 2)")
+    done = workspace.train(script, "--mode fedavg --workers 1", code=5)
+    assert "returned 0 examples for client 2" in done.stderr

@@ -29,7 +29,7 @@ _ARGUMENTS = sys.argv[1:]
 
 NORMALIZE_HINT = "to match that, sum the loss, and divide it by windlass.mean() of the total weight"
 
-Kind = Literal["datasets", "frozen", "loss factors", "loads", "streams"]
+Kind = Literal["datasets", "draws", "frozen", "loss factors", "loads", "streams"]
 _records: dict[str, dict[str, Any]] = {}
 
 
@@ -124,6 +124,12 @@ def _differences(link: Launcher, own: dict[str, Any], first: dict[str, Any]) -> 
             "batch repeats and misses examples, unless random augmentations are the only difference"
         )
         found.append((problem, "sort lists of files, and seed the stream's shuffles"))
+    for library in sorted({ours for ours, _ in pairs("draws")}):
+        problem = (
+            f"clients use a `{library}` generator that has the same state on several workers, so they draw "
+            "the same numbers, unless each of them seeds it again"
+        )
+        found.append((problem, "create it in the client's function, with the seed np.random.randint(2**31)"))
     if any(ours != theirs for ours, theirs in pairs("frozen")):
         problem = f"the frozen parameters of {worker} differ from those of worker 0, and are not synchronized"
         found.append((problem, "load them on every worker"))
