@@ -232,6 +232,23 @@ def test_join_trains_one_script_on_several_nodes(workspace):
     assert second.stdout + second.stderr == ""
 
 
+SLOW_EPILOGUE = """
+import sys, time, numpy as np, windlass
+windlass.train_clients(lambda parameters, _: (parameters, 1, {}), [np.zeros(1)], clients=3, rounds=1)
+time.sleep(8 * bool(windlass.rank()))
+print("predictions saved")
+sys.exit(windlass.rank() == 2)
+"""
+
+
+@pytest.mark.ci
+def test_join_waits_for_a_script_that_outlasts_the_run_and_reports_its_failure(workspace):
+    first, second, third = workspace.join(SLOW_EPILOGUE, "--mode fedavg", nodes=3)
+    first.finish(), second.finish()
+    assert "predictions saved" in workspace.log(1)
+    assert "worker 2 exited with code 1" in third.finish(5).stderr
+
+
 @pytest.mark.parametrize(
     ("parts", "message"),
     [

@@ -22,12 +22,13 @@ use super::supervisor::until;
 use crate::config::RunConfig;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::hosts::hostname;
+use crate::run_dir::last_status::has_completed_without;
 use crate::run_dir::{COORDINATOR_FILE, LOGS, PLAN_FILE, read_plan};
 use crate::ui::remark;
 
 /// How long processes get to exit after SIGTERM, in addition to the time for the coordinator's final checkpoint.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// How long processes get to exit on their own after a complete run.
+/// How long processes get to exit on their own after a complete run, except for a script that took part in it.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long server 0 may take to record why the run failed.
 const SUMMARY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,7 +61,11 @@ pub(crate) async fn follow(
     // To stop at the target, rank 0 interrupts its server, which looks like a failure from here.
     let has_reached_target =
         || shared.map_or_else(|| notices::has_reached_target(node), shared::has_reached_target);
-    let result = result.or_else(|failure| if has_reached_target() { Ok(()) } else { Err(failure) });
+    let result = match result {
+        Ok(()) => wait_for_script(&mut processes, node, interrupts).await,
+        Err(_) if has_reached_target() => Ok(()),
+        Err(failure) => Err(failure),
+    };
     if result.is_ok() {
         processes.children.wait_all(EXIT_TIMEOUT).await;
     }
@@ -190,6 +195,29 @@ async fn supervise(processes: &mut Processes, shared: Option<&Path>) -> Outcome<
             () = sleep(RESULT_TIMEOUT), if is_idle => return Ok(()),
         }
     }
+}
+
+/// Waits for this rank's script after a complete run. There is no timeout, because it may do anything with the final
+/// model. A script that was started too late to join is not waited for.
+async fn wait_for_script(processes: &mut Processes, node: &Node, interrupts: &mut Interrupts) -> Outcome<()> {
+    let Some(role) = node.worker().filter(|_| processes.script.is_some()).map(Role::Worker) else {
+        return Ok(());
+    };
+    let is_needed = |processes: &Processes| {
+        !processes.wants_restart(role) && !has_completed_without(processes.directory(), role)
+    };
+    while processes.children.has(role) && is_needed(processes) {
+        let exited = tokio::select! {
+            exited = processes.children.next_exit() => exited,
+            () = sleep(EXIT_TIMEOUT) => continue,
+            () = interrupts.next() => return Err(interrupted()),
+        };
+        if exited.role == role && !exited.status.success() && is_needed(processes) {
+            let message = format!("{} after training; the run is complete", exited.message());
+            return Err(Failure::new(Exit::Run, message).with_details(exited.last_lines));
+        }
+    }
+    Ok(())
 }
 
 /// Starts those of this rank's processes that are not running.

@@ -3,6 +3,7 @@
 pub(crate) mod aborted_start;
 pub(crate) mod clients_file;
 pub(crate) mod discovery;
+pub(crate) mod last_status;
 mod location;
 pub(crate) mod logged;
 pub(crate) mod metrics;

@@ -1,14 +1,11 @@
 //! Ends the processes of a run, after its last step or earlier.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
 use windlass_common::exit::Exit;
 use windlass_common::records::Evaluation;
-use windlass_common::wire::WorkerState;
-use windlass_ps::{LastStatus, STATUS_FILE};
 use windlass_transport::Role;
 
 use super::Supervisor;
@@ -21,6 +18,7 @@ use crate::launcher::children::{Exited, name_of};
 use crate::launcher::processes::COORDINATOR;
 use crate::launcher::restarts::Restarts;
 use crate::launcher::signals::Interrupts;
+use crate::run_dir::last_status::was_dead_at_end;
 use crate::run_dir::{MODEL_FILE, model_file, script_result};
 
 /// How long the other processes get to exit on their own after server 0.
@@ -207,15 +205,4 @@ impl Supervisor {
         }
         Ok(())
     }
-}
-
-/// This reads the file, because server 0 may exit before the launcher has received its last status.
-fn was_dead_at_end(run: &Path, role: Role) -> bool {
-    let text = std::fs::read(run.join(STATUS_FILE)).unwrap_or_default();
-    serde_json::from_slice(&text).is_ok_and(|LastStatus { status, .. }| {
-        status
-            .workers
-            .iter()
-            .any(|worker| role == Role::Worker(worker.worker) && worker.state == WorkerState::Dead)
-    })
 }
