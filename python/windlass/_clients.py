@@ -13,7 +13,7 @@ from numpy.typing import ArrayLike
 from ._errors import refused, warn, with_hint
 from ._runtime import _agreement
 from ._runtime._federation import discard_update
-from ._runtime._generators import find_generators, recording_draws
+from ._runtime._generators import Generators
 from ._runtime._launcher import launcher, launcher_if_training
 from ._session import session
 from ._state import _random
@@ -56,7 +56,7 @@ class ClientCalls:
         with _random.preserved():
             self._seeds = _random.draw_seeds()
         self._count = 0
-        self._generators: list[Any] = []
+        self._generators = Generators()
 
     @contextlib.contextmanager
     def client(self, *numbers: int) -> Iterator[None]:
@@ -67,12 +67,14 @@ class ClientCalls:
             return
         self._count += 1
         # A script may create its generator during the first call.
-        if self._count <= 2 and link.size > 1:
-            self._generators = find_generators()
+        if self._count <= 2:
+            self._generators.find()
         _random.reseed(*self._seeds, 1, *numbers)
+        self._generators.reseed_keras(1, *numbers)
+        is_checked = link.size > 1 and self._count <= max(_agreement.STEPS)
         session.client_log = functools.partial(_log, run)
         try:
-            with recording_draws(self._generators if self._count <= max(_agreement.STEPS) else []):
+            with self._generators.recording_draws() if is_checked else contextlib.nullcontext():
                 yield
         finally:
             session.client_log = None
@@ -83,6 +85,7 @@ class ClientCalls:
         """Makes all workers draw the same numbers again. Call this before leaving the run."""
         if (link := launcher_if_training()) is not None:
             _random.reseed(*self._seeds, 0)
+            self._generators.reseed_keras(0)
             _agreement.compare(link)
 
 

@@ -9,6 +9,7 @@ import ranks
 from studies import finish
 from workspace import requires
 
+needs_jax = [requires("jax"), pytest.mark.ci]
 needs_torch = [requires("torch"), pytest.mark.ci]
 needs_opacus = [requires("torch", "opacus"), pytest.mark.ci]
 
@@ -25,6 +26,7 @@ model, optimizer, loader = engine.make_private(
     module=layer, optimizer=torch.optim.SGD(layer.parameters(), lr=0.01), noise_multiplier=1, max_grad_norm=1,
     data_loader=torch.utils.data.DataLoader(torch.utils.data.TensorDataset(data), {batch_size}), {options})
 {join}
+schedulers = [{schedulers}]
 log = f"steps-{{windlass.rank()}}.jsonl"
 for epoch in windlass.epochs(3, state=[{state}]):
     manager = BatchMemoryManager(data_loader=loader, max_physical_batch_size=4, optimizer=optimizer)
@@ -34,10 +36,14 @@ for epoch in windlass.epochs(3, state=[{state}]):
             model(x).mean().backward()
             optimizer.step()
             step = dict(epoch=epoch, noise=layer.weight.grad[0, 1:].tolist(), ids=x[:, 0].tolist())
+            lr = optimizer.param_groups[0]["lr"]
+            step["settings"] = optimizer.noise_multiplier, optimizer.max_grad_norm, lr
             with open(log, "a") as file:
                 print(json.dumps(step), file=file)
             if windlass.rank() == 0 and len(open(log).readlines()) in {kills}:
                 os.kill(os.getpid(), signal.SIGKILL)
+    for scheduler in schedulers:
+        scheduler.step()
 windlass.torch.finish(model)
 result = dict(history=engine.accountant.history, expected=optimizer.expected_batch_size)
 json.dump(result, open(f"result-{{windlass.rank()}}.json", "w"))
@@ -47,7 +53,7 @@ json.dump(result, open(f"result-{{windlass.rank()}}.json", "w"))
 def private(**changes):
     join = "loader = windlass.torch.join(model, optimizer, loader)"
     defaults = dict(setup="", batch_size=12, options="", join=join, state="", limits_memory=False, kills=[])
-    return PRIVATE.format(**defaults | changes)
+    return PRIVATE.format(**defaults | {"schedulers": ""} | changes)
 
 
 def steps_of(workspace, rank):
@@ -105,6 +111,14 @@ class TestOpacus:
         assert counted_steps(workspace, 0) == len(steps)
         steps += steps_of(workspace, 1)
         assert len({tuple(step["noise"]) for step in steps}) == len(steps)
+
+    def test_a_restart_continues_the_schedules_of_noise_clipping_and_learning_rate(self, workspace):
+        schedulers = """opacus.schedulers.ExponentialNoise(optimizer, gamma=2),
+            opacus.schedulers.LambdaGradClip(optimizer, scheduler_function=lambda epoch: epoch + 1),
+            torch.optim.lr_scheduler.LambdaLR(optimizer, lambda epoch: 0.5**epoch)"""
+        workspace.train(private(kills=[14], schedulers=schedulers), "--workers 1 --mode fedavg")
+        found = {(step["epoch"], *step["settings"]) for step in steps_of(workspace, 0)}
+        assert found == {(0, 1, 1, 0.01), (1, 2, 2, 0.005), (2, 4, 3, 0.0025)}
 
     def test_noise_does_not_follow_from_the_run_s_seed(self, workspace):
         for run in "ab":
@@ -190,6 +204,7 @@ def fit(parameters, config):
     return [parameters[0] + {draw}], {examples}, {{}}
 windlass.train_clients(fit, [np.zeros(1)], clients=4, rounds=1)
 """
+JAX_KEY = "from jax.random import *; g = [key(0)]"
 TORCH_GENERATOR = "import torch; g = torch.Generator().manual_seed(0)"
 
 
@@ -198,6 +213,9 @@ TORCH_GENERATOR = "import torch; g = torch.Generator().manual_seed(0)"
     [
         ("g = np.random.default_rng(0)", "g.random(k + 1).sum()", True),
         ("g = np.random.RandomState(0)", "g.rand()", True),
+        ("g = np.random.default_rng(0)", "g.spawn(1)[0].random()", True),
+        pytest.param(JAX_KEY, "(g.append(split(g.pop())[0]) or 0)", True, marks=needs_jax),
+        pytest.param(JAX_KEY, "float(uniform(fold_in(g[0], k)))", False, marks=needs_jax),
         ("g = random.Random(0)", "g.random()", True),
         ("g = np.random.default_rng()", "g.random()", False),
         ("g = [np.random.default_rng(k) for k in range(4)]", "g[k].random() + np.random.rand()", False),
@@ -213,6 +231,25 @@ def test_clients_that_repeat_the_numbers_of_the_scripts_generator_get_a_warning(
     script = OWN_GENERATOR.format(setup=setup, draw=draw, examples=1)
     done = workspace.train(script, "--mode fedavg --workers 2")
     assert ("they draw the same numbers" in done.stderr) == is_repeated
+
+
+KERAS_CLIENTS = """
+import os
+os.environ["KERAS_BACKEND"] = "jax"
+import windlass, keras, numpy as np
+dropout = keras.layers.Dropout(0.5)
+def fit(parameters, config):
+    parameters[0][2 * config["round"] + config["client"]] = dropout(np.ones(64), training=True)
+    return parameters, 1, {}
+windlass.train_clients(fit, [np.zeros((4, 64))], clients=2, rounds=2)
+"""
+
+
+@requires("keras", "jax")
+@pytest.mark.ci
+def test_simulated_clients_have_their_own_keras_dropout_masks(workspace):
+    done = workspace.train(KERAS_CLIENTS, "--mode fedavg --workers 2")
+    assert len(np.unique(workspace.model()["parameter0"], axis=0)) == 4 and "warning:" not in done.stderr
 
 
 def test_a_client_without_examples_is_named(workspace):

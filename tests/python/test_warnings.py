@@ -113,7 +113,9 @@ TORCH_CASES = {
         "such as an RMSE",
     ),
     "averaged by hand": (
-        "loss_of = lambda x: model(x).sum() / len(x) + model[1].weight.abs().sum()\ntrain(join())",
+        "penalty = lambda: torch.nn.utils.parameters_to_vector(model.parameters()).abs().sum()\n"
+        "loss_of = lambda x: model(x).sum() / len(x) + model[1].weight.abs().sum() + penalty()\n"
+        "train(join())",
         "",
         None,
     ),

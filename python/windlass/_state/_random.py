@@ -44,7 +44,7 @@ def seed_unseeded_torch() -> None:
 
 
 def _common_seed() -> int:
-    return _derive(int(os.environ[_SEED_VARIABLE]))
+    return derive(int(os.environ[_SEED_VARIABLE]))
 
 
 def _torch_seed() -> int:
@@ -79,7 +79,8 @@ def _leads_to(first: Any, current: Any) -> bool:
     return False
 
 
-def _derive(*numbers: int) -> int:
+def derive(*numbers: int) -> int:
+    """Returns a seed of 32 bits that depends on all of these numbers."""
     return int(np.random.SeedSequence(numbers).generate_state(1)[0])
 
 
@@ -100,7 +101,7 @@ def _seed(seed: int | None, names: Collection[str]) -> None:
 
 def reseed(*numbers: int) -> None:
     """Seeds all generators from these numbers, except the secret ones."""
-    _seed(_derive(*numbers), _GENERATORS - _secret)
+    _seed(derive(*numbers), _GENERATORS - _secret)
 
 
 def draw_seeds() -> tuple[int, int, int]:
@@ -119,7 +120,7 @@ def diverge(rank: int) -> None:
 def diverge_unseeded(rank: int) -> None:
     """Gives this rank its own seed for each generator that the script has not seeded, as torchrun would."""
     if rank and _SEED_VARIABLE in os.environ:
-        _seed(_derive(_common_seed(), rank), unseeded() - _secret)
+        _seed(derive(_common_seed(), rank), unseeded() - _secret)
 
 
 def make_unseeded_secret() -> None:
@@ -197,5 +198,5 @@ def preserved() -> Iterator[None]:
 def seeded(*numbers: int) -> Iterator[None]:
     """Within the block, all generators draw numbers that depend only on these."""
     with preserved():
-        _seed(_derive(*numbers), _GENERATORS)
+        _seed(derive(*numbers), _GENERATORS)
         yield

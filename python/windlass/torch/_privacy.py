@@ -17,6 +17,7 @@ from .._state import _random
 from .._state._files import write_atomically
 from .._state._objects import is_instance
 from . import _registry
+from ._noise_schedule import NoiseSchedule
 
 # The noise multiplier, the sample rate and the number of steps, for each phase of training.
 History = list[tuple[float, float, int]]
@@ -59,6 +60,7 @@ class Privacy:
         for wrapper in wrappers:
             if not any(_accountant_of(wrapper) is known for known in _accountants):
                 _accountants.append(_accountant_of(wrapper))
+        self._schedules = [NoiseSchedule.of(wrapper) for wrapper in wrappers]
         self._saved = self._load()
         self._keep_noise_secret(is_restarted=bool(link.restarts) or self._file.exists())
         self.restore_accountants()
@@ -108,6 +110,8 @@ class Privacy:
         """Saves the accountants before the step can be sent. Returns the examples to report for it."""
         if _random.is_torch_seeded() and not any(wrapper.secure_mode for wrapper in self._wrappers):
             _warn_about_seed()
+        for schedule in self._schedules:
+            schedule.on_step()
         self.restore_accountants(stepped := wrappers_of(optimizers))
         self._saved[: len(_accountants)] = [list(getattr(known, "history", ())) for known in _accountants]
         state = {"format": 1, "workers": self._link.size, "histories": self._saved}

@@ -54,11 +54,15 @@ def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
 
 def schedulers_of(optimizer: torch.optim.Optimizer) -> list[LRScheduler]:
     """Returns the schedulers of an optimizer, except those that are part of another."""
-    found = [
-        scheduler for scheduler in live(LRScheduler) if getattr(scheduler, "optimizer", None) is optimizer
-    ]
+    found = [s for s in live(LRScheduler) if _stands_for(getattr(s, "optimizer", None), optimizer)]
     parts = {id(part) for scheduler in found for part in _compat.parts_of(scheduler)}
     return [scheduler for scheduler in found if id(scheduler) not in parts]
+
+
+def _stands_for(value: Any, optimizer: torch.optim.Optimizer) -> bool:
+    """Whether this is the optimizer, or a wrapper such as Opacus's that forwards to its parameter groups."""
+    forwards = isinstance(getattr(type(value), "param_groups", None), property)
+    return value is optimizer or forwards and value.param_groups is optimizer.param_groups
 
 
 def scan(kinds: type | tuple[type, ...]) -> list[Any]:

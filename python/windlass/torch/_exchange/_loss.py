@@ -58,10 +58,7 @@ class LossCheck:
             elif _compat.is_summed(node):
                 element_weights.append(math.prod(factors))
                 self._check_sum(place, factors, examples)
-            # A sum over a parameter is a penalty, which is the same on all workers.
-            elif (shape := _compat.summed_shape(node)) and (
-                shape not in parameter_shapes or _is_activation(node)
-            ):
+            elif (shape := _compat.summed_shape(node)) and not _is_penalty(node, shape, parameter_shapes):
                 factors += (abs(_compat.constant_factor(node.next_functions[0][0]) or 1),)
                 element_weights.append(math.prod(factors))
                 if examples > 1:
@@ -89,6 +86,12 @@ class LossCheck:
                 "the workers, so they are smaller than those of the joined batch",
                 hint="divide it by the batch size, or multiply it by windlass.world_size()",
             )
+
+
+def _is_penalty(node: Any, shape: tuple[int, ...], parameter_shapes: set[tuple[int, ...]]) -> bool:
+    """Whether a sum covers one parameter, or several in one vector, and so is the same on all workers."""
+    is_vector = len(shape) == 1 and any(source.name() == "CatBackward0" for source in _nearest(node))
+    return (is_vector or shape in parameter_shapes) and not _is_activation(node)
 
 
 def _is_function_of_mean(node: Any, parameter_shapes: set[tuple[int, ...]]) -> bool:

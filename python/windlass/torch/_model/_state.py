@@ -12,6 +12,8 @@ from torch.optim import Optimizer
 
 from ..._errors import warn
 from .. import _registry
+from .._noise_schedule import NoiseSchedule, scheduler_types
+from .._privacy import wrappers_of
 
 if TYPE_CHECKING:
     from ._replica import TorchReplica
@@ -55,7 +57,8 @@ class TrainingState:
         for optimizer in self.optimizers():
             key = (type(optimizer).__name__, *_group_names(optimizer, names)[0])
             # Loading a scheduler can set the learning rate, so the optimizer comes after it.
-            found += [((type(s).__name__, key), s) for s in _registry.schedulers_of(optimizer)]
+            found += [((type(s).__name__, key), s) for s in _schedulers_of(optimizer)]
+            found += [(("DPOptimizer", key), NoiseSchedule.of(w)) for w in wrappers_of([optimizer])]
             found.append((key, optimizer))
         found += [(("GradScaler",), s) for s in _registry.live(torch.amp.GradScaler) if s.is_enabled()]
         known = {id(value) for _, value in found}
@@ -73,7 +76,7 @@ class TrainingState:
         self.is_busy = True
         try:
             objects = {
-                key: (value.state_dict(), self._is_in_use(value), self.steps_with_optimizer(value))
+                key: (_state_of(value), self._is_in_use(value), self.steps_with_optimizer(value))
                 for key, value in self._objects().items()
             }
         finally:
@@ -88,7 +91,7 @@ class TrainingState:
             "has_epoch_schedulers": any(
                 not self.steps_with_optimizer(scheduler)
                 for optimizer in self.optimizers()
-                for scheduler in _registry.schedulers_of(optimizer)
+                for scheduler in _schedulers_of(optimizer)
             ),
             "requires_grad": {name: p.requires_grad for name, p in self._replica.parameters().items()},
             "training": [module.training for root in self._replica.modules for module in root.modules()],
@@ -157,6 +160,16 @@ class TrainingState:
                 f"resuming after {steps} steps without advancing the learning rate scheduler",
                 hint="if the scheduler steps after every batch, pass it to join() as scheduler=",
             )
+
+
+def _schedulers_of(optimizer: Optimizer) -> list[Any]:
+    private = [s for wrapper in wrappers_of([optimizer]) for s in NoiseSchedule.of(wrapper).schedulers()]
+    return [*_registry.schedulers_of(optimizer), *private]
+
+
+def _state_of(value: Any) -> Any:
+    # The rest of an Opacus scheduler's state is its arguments, which may be functions.
+    return {"last_epoch": value.last_epoch} if isinstance(value, scheduler_types()) else value.state_dict()
 
 
 def _group_names(optimizer: Optimizer, names: dict[int, str]) -> list[list[str | None]]:
