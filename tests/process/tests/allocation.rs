@@ -316,9 +316,6 @@ fn a_run_that_is_warm_allocates_no_large_buffers_and_its_kernels_nothing() {
                 // One for each datagram that comes.
                 _ if is_of(&site, "quinn-", "/src/endpoint.rs") => continue,
                 _ if site.starts_with("quinn-") => pushes / ONCE_IN,
-                // The future of an exchange with a shard takes about a page, whatever the size of the model.
-                "worker/src/client/exchange.rs" if largest < 2 * LARGE => pushes,
-                _ if is_of(&site, "futures-util-", "/try_join_all.rs") && largest < 2 * LARGE => pushes,
                 _ if site.starts_with("matrixmultiply-") => pushes * PRODUCTS,
                 "common/transport/src/frame/sender.rs" | "ps/src/shard/executor.rs" => pushes / BLOCK_IN,
                 // The servers of the two earlier cases each sample their profile when their run times out.

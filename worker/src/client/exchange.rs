@@ -185,7 +185,8 @@ impl Client {
                     let (outbound, inbound) = link.ways();
                     let giving = async {
                         while let Some(gift) = given.recv().await {
-                            outbound.give(envelope, gift).await?;
+                            // This is rare, and without the box it would enlarge the future of every exchange.
+                            Box::pin(outbound.give(envelope, gift)).await?;
                         }
                         Ok::<(), ClientError>(())
                     };

@@ -432,10 +432,10 @@ fn a_call_that_its_node_stops_adding_up_has_the_same_result() {
         }
         finish(client);
     });
-    assert!(
-        run.summary()["node_sum_bytes"].as_u64() > Some(0)
-            && !run.read("events.jsonl").contains("rolled back")
-    );
+    // Had both nodes added up all of both calls, each would have sent half of each call and received its result.
+    let bytes = run.summary()["node_sum_bytes"].as_u64().unwrap() as usize;
+    assert!((1..2 * 2 * 4 * a.len()).contains(&bytes), "{bytes}");
+    assert!(!run.read("events.jsonl").contains("rolled back"));
 }
 
 #[test]
