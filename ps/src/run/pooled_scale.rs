@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use windlass_common::exit::Exit;
 use windlass_common::ids::WorkerId;
-use windlass_common::plan::{Mode, Plan};
+use windlass_common::plan::{Mode, Plan, Scale};
 use windlass_common::wire::{Body, Envelope, HEADER_BYTES_MAX, Header, Moments, Reject, Site};
 use windlass_process::{Failure, OrExit};
 use windlass_ps_core::coordinator::{StudySize, waiting_for_sites};
@@ -121,7 +121,7 @@ fn outliers(features: &[String], sites: &[(&Site, &Moments)]) -> Vec<String> {
     let warning = |(index, feature): (usize, &String)| {
         let deviation = |of: &Moments| {
             let [mean, square] = [of.sums[index], of.squares[index]].map(|sum| sum / of.examples as f64);
-            (square - mean * mean).sqrt()
+            Scale::deviation_of(mean, square)
         };
         let mut found = Vec::from_iter(sites.iter().map(|(site, moments)| (deviation(moments), &site.name)));
         found.retain(|(deviation, _)| *deviation > 0.0);

@@ -44,14 +44,14 @@ impl Dataset {
     /// each feature the sum of its distances to these means and that of their squares.
     pub(super) fn moments(&self, means: &[f32]) -> Moments {
         let Features::Floats(values) = &self.features else { return Moments::default() };
-        let (mut sums, mut squares) = (vec![0.0; means.len()], vec![0.0; means.len()]);
-        for example in values.chunks_exact(self.feature_count) {
-            for (((sum, square), value), mean) in sums.iter_mut().zip(&mut squares).zip(example).zip(means) {
-                let distance = f64::from(*value) - f64::from(*mean);
-                *sum += distance;
-                *square += distance * distance;
-            }
-        }
+        // Shifting the sums once keeps the rounding error of a constant feature from growing with the examples.
+        let examples = self.len() as f64;
+        let shifted = |(((sum, squares), first), mean): (((f64, f64), &f32), &f32)| {
+            let shift = f64::from(*first) - f64::from(*mean);
+            (sum + examples * shift, squares + shift * (2.0 * sum + examples * shift))
+        };
+        let from_first = sums_from_first(values, self.feature_count);
+        let (sums, squares) = from_first.into_iter().zip(values).zip(means).map(shifted).unzip();
         Moments { examples: self.len() as u64, sums, squares }
     }
 
@@ -83,19 +83,23 @@ impl Dataset {
     }
 }
 
-/// The mean and the standard deviation of each feature.
-fn standard(values: &[f32], width: usize) -> Scale {
-    // The sums are of distances to the first example. Squares of the values themselves would lose the digits
-    // in which features such as years differ.
-    let first = &values[..width];
-    let mut sums = vec![(0.0_f64, 0.0_f64); width];
+/// For each feature, the sum of its distances to the first example and the sum of their squares. Squares of the features
+/// themselves would lose the digits in which years, for example, differ.
+fn sums_from_first(values: &[f32], width: usize) -> Vec<(f64, f64)> {
+    let mut sums = vec![(0.0, 0.0); width];
     for example in values.chunks_exact(width) {
-        for (((sum, squares), value), first) in sums.iter_mut().zip(example).zip(first) {
+        for (((sum, squares), value), first) in sums.iter_mut().zip(example).zip(values) {
             let distance = f64::from(*value) - f64::from(*first);
             *sum += distance;
             *squares += distance * distance;
         }
     }
+    sums
+}
+
+/// The mean and the standard deviation of each feature.
+fn standard(values: &[f32], width: usize) -> Scale {
+    let (first, sums) = (&values[..width], sums_from_first(values, width));
     let examples = (values.len() / width) as f64;
     let of = |((sum, squares), first): (&(f64, f64), &f32)| {
         let mean = sum / examples;
@@ -108,6 +112,8 @@ fn standard(values: &[f32], width: usize) -> Scale {
 
 #[cfg(test)]
 mod tests {
+    use windlass_common::plan::Schema;
+
     use super::*;
 
     fn dataset(features: Vec<f32>, examples: usize) -> Dataset {
@@ -121,6 +127,23 @@ mod tests {
         assert_eq!(found, Scale { means: vec![2002.0, 7.0, 1.0], deviations: vec![1.0, 0.0, 2.0] });
         data.apply(&found);
         assert_eq!(data.features, Features::Floats(vec![-1.0, 0.0, -1.0, 1.0, 0.0, 1.0]));
+    }
+
+    #[test]
+    fn pooling_gives_a_constant_column_no_deviation_whatever_the_sample() {
+        for case in 1..100 {
+            let (means, constant) = (vec![0.37 * case as f32; 2], 2023.0 / case as f32);
+            let sites = [3, 70 * case, 10_000].map(|pairs| {
+                dataset([constant, 2022.0, constant, 2024.0].repeat(pairs), 2 * pairs).moments(&means)
+            });
+            let mut schema =
+                Schema { scale: Some(Scale { means, deviations: vec![9.0; 2] }), ..Schema::default() };
+            schema.pool(sites.map(|site| (site.examples, site.sums, site.squares)));
+            assert_eq!(
+                schema.scale,
+                Some(Scale { means: vec![constant, 2023.0], deviations: vec![0.0, 1.0] })
+            );
+        }
     }
 
     #[test]
