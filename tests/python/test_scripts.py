@@ -232,6 +232,11 @@ def test_join_trains_one_script_on_several_nodes(workspace):
     assert second.stdout + second.stderr == ""
 
 
+def test_waiting_for_another_script_to_end_is_not_training_time(workspace):
+    workspace.train(least_squares(steps=[5, 5]) + "time.sleep(2 * windlass.rank())", "--workers 2")
+    assert workspace.json("run/summary.json")["time_shares"]["wait"] <= 1
+
+
 SLOW_EPILOGUE = """
 import sys, time, numpy as np, windlass
 windlass.train_clients(lambda parameters, _: (parameters, 1, {}), [np.zeros(1)], clients=3, rounds=1)

@@ -546,7 +546,10 @@ impl Client {
     ) -> Result<Next, ClientError> {
         let (begun, encoded) = (Instant::now(), self.times.encoding);
         let next = self.exchange_all(event, gradient, values).await;
-        self.times.exchanged_since(begun, encoded);
+        // The wait for the final result is not part of the worker's training time.
+        if !self.core.is_done() {
+            self.times.exchanged_since(begun, encoded);
+        }
         next
     }
 
