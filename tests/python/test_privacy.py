@@ -163,7 +163,9 @@ def test_a_site_s_unseeded_generators_never_repeat_those_of_another_site_or_thei
     command = study.workspace.write(DRAWING.format(setup="np.random.seed(5)" if is_seeded else ""))
     study.serve(f"{study.describe(*command, 'sample')} --sites 2 --rounds 3 --quorum 2")
     study.invite("a", "b")
-    finish(*(study.join(name, "--", *command, name) for name in "ab"), study.server)
+    sites = [study.join(name, "--", *command, name) for name in "ab"]
+    finish(*sites, study.server)
+    assert "before it joined follow from the run's seed" in sites[0].finish().stderr
     files = [(study.workspace.path / f"{name}.jsonl").read_text().splitlines() for name in "ab"]
     from_python, from_numpy = zip(*(json.loads(line) for lines in files for line in lines), strict=True)
     assert len(set(from_python)) == len(from_python) >= 8

@@ -14,6 +14,8 @@ from typing import Any, cast
 
 import numpy as np
 
+from .._errors import note
+
 # The launcher passes the run's seed in this variable.
 _SEED_VARIABLE = "WINDLASS_SEED"
 # The first word of NumPy's global generator if its seed came from the operating system.
@@ -126,6 +128,11 @@ def diverge_unseeded(rank: int) -> None:
 def make_unseeded_secret() -> None:
     """Makes every generator secret that the script has not seeded."""
     names = unseeded()
+    if names - _secret:
+        note(
+            "unseeded random numbers are secret from here on; those that the script drew before it joined "
+            "follow from the run's seed, so draw any earlier noise from np.random.default_rng()"
+        )
     # `random` looks seeded after many draws, but a script that seeds it usually seeds another one too.
     make_secret(_GENERATORS if names >= {"numpy", "torch"} else names)
 
