@@ -128,6 +128,8 @@ impl Schema {
 
     /// Takes the scale from the examples of all owners: for each owner their number, and for each feature the sum
     /// of its distances to the mean so far and that of their squares. Without any examples it stays as it is.
+    ///
+    /// This is part of the released API. Runs use [`Moments`](crate::wire::Moments), which is more precise.
     pub fn pool(&mut self, owners: impl IntoIterator<Item = (u64, Vec<f64>, Vec<f64>)>) {
         self.to_be_pooled = false;
         let indicators = self.indicators();
@@ -148,7 +150,7 @@ impl Schema {
         for ((mean, deviation), (sum, squares)) in means.iter_mut().zip(deviations).zip(totals) {
             let shift = sum / all;
             *mean = (f64::from(*mean) + shift) as f32;
-            *deviation = Scale::deviation_of(shift, squares / all) as f32;
+            *deviation = libm::sqrt((squares / all - shift * shift).max(0.0)) as f32;
         }
         scale.exempt(&indicators);
     }
@@ -229,14 +231,6 @@ impl Schema {
 }
 
 impl Scale {
-    /// The standard deviation of a feature, from its mean and the mean of its square.
-    ///
-    /// A variance within the rounding error of the two is 0. Otherwise a constant feature would be divided by that error.
-    pub fn deviation_of(mean: f64, mean_square: f64) -> f64 {
-        let variance = mean_square - mean * mean;
-        if variance > 1024.0 * f64::EPSILON * mean_square { libm::sqrt(variance) } else { 0.0 }
-    }
-
     /// Leaves these inputs unscaled.
     pub fn exempt(&mut self, inputs: &[usize]) {
         for &input in inputs {

@@ -6,6 +6,7 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::collective::{CallId, Chunk, ChunkResult, NodeSum};
+use super::moments::Moments;
 use super::profile::Profile;
 use super::reject::Reject;
 use super::replica::{LogEntry, Replicas};
@@ -252,17 +253,6 @@ pub fn check_metrics(metrics: &[(String, f64)]) -> Result<(), String> {
         Some((name, _)) => Err(format!("the metric name {name:?} is longer than {METRIC_NAME_MAX} bytes")),
         None => Ok(()),
     }
-}
-
-/// Sums over the training examples of one owner, for the scale of features.
-#[derive(Clone, Debug, Default, PartialEq, Archive, Serialize, Deserialize)]
-pub struct Moments {
-    /// The number of examples; 0 if they cannot be read.
-    pub examples: u64,
-    /// For each feature the sum of its distances to the mean in the plan.
-    pub sums: Vec<f64>,
-    /// For each feature the sum of the squares of these distances.
-    pub squares: Vec<f64>,
 }
 
 /// A slice in a payload: its number in the run's placement, and how many values of it follow.

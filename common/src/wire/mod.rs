@@ -2,6 +2,7 @@
 
 mod collective;
 mod message;
+mod moments;
 mod profile;
 mod reject;
 mod replica;
@@ -22,9 +23,10 @@ pub use collective::{
     WINDOW_BYTES_MAX, WINDOW_MAX,
 };
 pub use message::{
-    Begins, Body, Entry, Header, METRICS_MAX, Member, Meter, Moments, Order, Outcome, Part, Pull, Push,
-    Record, Report, Resume, ShardReport, Stop, Task, Values, Wait, Welcome, WorkerReport, check_metrics,
+    Begins, Body, Entry, Header, METRICS_MAX, Member, Meter, Order, Outcome, Part, Pull, Push, Record,
+    Report, Resume, ShardReport, Stop, Task, Values, Wait, Welcome, WorkerReport, check_metrics,
 };
+pub use moments::Moments;
 pub use profile::{Activity, Profile, Source, Span, Times};
 pub use reject::Reject;
 pub use replica::{Clock, LogEntry, LoggedPush, Previous, Replicas, ShardCopy, StateSize};
@@ -45,7 +47,7 @@ pub use study::{
 };
 
 /// The version of the messages. A program of another version is refused for that.
-pub const PROTOCOL: u16 = 33;
+pub const PROTOCOL: u16 = 34;
 /// Longest header, in bytes, apart from [its rows](Body::row_bytes). A plan with the most variables fits.
 pub const HEADER_BYTES_MAX: usize = 32 << 20;
 

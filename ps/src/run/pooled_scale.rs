@@ -1,6 +1,6 @@
 //! Takes the scale of features from the data of all owners, before the run begins.
 //!
-//! Only sums over an owner's examples leave its machine. The plan is complete then, and every process joins
+//! Only moments over an owner's examples leave its machine. The plan is complete then, and every process joins
 //! the run anew.
 
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use windlass_common::exit::Exit;
 use windlass_common::ids::WorkerId;
-use windlass_common::plan::{Mode, Plan, Scale};
+use windlass_common::plan::{Mode, Plan};
 use windlass_common::wire::{Body, Envelope, HEADER_BYTES_MAX, Header, Moments, Reject, Site};
 use windlass_process::{Failure, OrExit};
 use windlass_ps_core::coordinator::{StudySize, waiting_for_sites};
@@ -26,7 +26,7 @@ use crate::runtime::Interrupted;
 
 /// Time between two notices to those who wait for the others.
 const NOTICE: Duration = Duration::from_secs(2);
-/// Owners whose sums may wait to be taken in.
+/// Owners whose moments may wait to be taken in.
 const WAITING_MAX: usize = 64;
 /// A site whose standard deviation of a feature is this many times the median probably has an error in its data.
 const OUTLIER_FACTOR: f64 = 500.0;
@@ -34,7 +34,7 @@ const OUTLIER_FACTOR: f64 = 500.0;
 /// The plan with the scale of all owners' features. Whoever joins meanwhile is told to wait.
 ///
 /// # Errors
-/// If a planned worker has not told its sums when the time for joining is over, unless a federation has a quorum
+/// If a planned worker has not told its moments when the time for joining is over, unless a federation has a quorum
 /// without it, or if the process is to end.
 pub(crate) async fn pooled(
     endpoint: &Endpoint,
@@ -62,7 +62,7 @@ pub(crate) async fn pooled(
             () = &mut *interrupted => return failed(Exit::Interrupted, "server 0 was interrupted".into()),
         }
     }
-    plan.data.schema.pool(owners.found.into_values().map(|m| (m.examples, m.sums, m.squares)));
+    Moments::pooled(owners.found.into_values()).standardize(&mut plan.data.schema);
     owners.guests.close("the plan is complete");
     Ok(plan)
 }
@@ -119,10 +119,7 @@ pub async fn pool_sites<T>(
 /// Warns of features that vary so much more at one site that scaling would flatten them at the others.
 fn outliers(features: &[String], sites: &[(&Site, &Moments)]) -> Vec<String> {
     let warning = |(index, feature): (usize, &String)| {
-        let deviation = |of: &Moments| {
-            let [mean, square] = [of.sums[index], of.squares[index]].map(|sum| sum / of.examples as f64);
-            Scale::deviation_of(mean, square)
-        };
+        let deviation = |of: &Moments| of.variances[index].sqrt();
         let mut found = Vec::from_iter(sites.iter().map(|(site, moments)| (deviation(moments), &site.name)));
         found.retain(|(deviation, _)| *deviation > 0.0);
         found.sort_by(|a, b| a.0.total_cmp(&b.0));
@@ -138,7 +135,7 @@ fn outliers(features: &[String], sites: &[(&Site, &Moments)]) -> Vec<String> {
     features.iter().enumerate().filter_map(warning).collect()
 }
 
-/// The owners that have connected, and the sums that they have sent.
+/// The owners that have connected, and the moments that they have sent.
 struct Owners<'a> {
     endpoint: &'a Endpoint,
     plan: String,
@@ -156,7 +153,7 @@ impl<'a> Owners<'a> {
         Self { endpoint, plan: plan.to_text(), features, guests, tell, told, found: BTreeMap::new() }
     }
 
-    /// Accepts connections until one more owner has sent its sums. Cancel safe.
+    /// Accepts connections until one more owner has sent its moments. Cancel safe.
     async fn receive(&mut self) -> Result<(), Failure> {
         let (worker, moments) = loop {
             let incoming = tokio::select! {
@@ -168,8 +165,8 @@ impl<'a> Owners<'a> {
             let (plan, tell, guests) = (self.plan.clone(), self.tell.clone(), Arc::clone(&self.guests));
             incoming.spawn(|incoming| ask(incoming, plan, tell, guests));
         };
-        let is_valid = |sums: &[f64]| sums.len() == self.features && sums.iter().all(|sum| sum.is_finite());
-        let is_usable = is_valid(&moments.sums) && is_valid(&moments.squares);
+        let is_valid = |list: &[f64]| list.len() == self.features && list.iter().all(|x| x.is_finite());
+        let is_usable = is_valid(&moments.means) && is_valid(&moments.variances);
         if !is_usable && moments.examples > 0 {
             tracing::warn!(%worker, "ignoring feature statistics that are incomplete or not finite");
         }
@@ -186,7 +183,7 @@ fn has_quorum(plan: &Plan, found: &BTreeMap<WorkerId, Moments>) -> bool {
     plan.is_federation() && matches!(&plan.mode, Mode::Fedavg(fedavg) if usable >= fedavg.quorum as usize)
 }
 
-/// Asks a worker for its sums, and keeps any other process waiting.
+/// Asks a worker for its moments, and keeps any other process waiting.
 async fn ask(
     incoming: Incoming,
     plan: String,

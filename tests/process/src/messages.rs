@@ -78,7 +78,7 @@ fn to_coordinator() -> Vec<Body> {
         Body::Observe,
         Body::Watch,
         Body::WatchProfiles,
-        Body::DataMoments(Moments { examples: 2, sums: vec![1.0, 2.0], squares: vec![3.0, 4.0] }),
+        Body::DataMoments(Moments { examples: 2, means: vec![1.0, 2.0], variances: vec![3.0, 4.0] }),
         Body::Heartbeat {
             step: STEP,
             local_steps: 3,

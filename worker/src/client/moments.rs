@@ -13,10 +13,10 @@ use super::control_stream::{COORDINATOR, joining, next, open_stream, send};
 use super::error::ClientError;
 use super::timeouts::Patience;
 
-/// Adds up the features of this worker's data, which the plan names.
+/// Computes the moments of this worker's data, which the plan names.
 pub(crate) type Describe = Arc<dyn Fn(&Plan) -> Moments + Send + Sync>;
 
-/// The sums over this worker's data that the plan with this text asks for.
+/// The moments of this worker's data that the plan with this text asks for.
 pub(super) async fn compute(plan: &str, describe: Option<Describe>) -> Result<Moments, ClientError> {
     let plan = Plan::parse(plan)?;
     let describing = tokio::task::spawn_blocking(move || describe.map(|describe| describe(&plan)));
@@ -24,7 +24,7 @@ pub(super) async fn compute(plan: &str, describe: Option<Describe>) -> Result<Mo
     Ok(describing.await.ok().flatten().unwrap_or_default())
 }
 
-/// Tells the sums that the coordinator has asked for, and waits until it has those of all owners.
+/// Sends the moments that the coordinator has asked for, and waits until it has those of all owners.
 ///
 /// # Errors
 /// If the coordinator cannot be reached, or says nothing for too long.

@@ -42,17 +42,16 @@ pub fn infer_columns(plan: &Plan, path: &Path) -> Result<Vec<InferredColumn>, Da
     infer(train.as_deref().unwrap_or(path), Columns::of(plan))
 }
 
-/// The sums over an owner's training examples by which the scale of all owners' features is found.
+/// The moments of a site's training examples, from which the scale of all sites' features is computed.
 ///
 /// # Errors
 /// Those of [`load_for`].
 pub(crate) fn moments(plan: &Plan, path: &Path) -> Result<Moments, DataError> {
-    let means = plan.data.schema.scale.as_ref().map_or(&[][..], |scale| &scale.means);
-    let mut moments = load_for(plan, path)?.train.moments(means);
-    // Indicators are not scaled, and their sums would reveal how often each category occurs at this site.
+    let mut moments = load_for(plan, path)?.train.moments();
+    // Indicators are not scaled, and their means would reveal how often each category occurs at this site.
     for input in plan.data.schema.indicators() {
-        if let (Some(sum), Some(square)) = (moments.sums.get_mut(input), moments.squares.get_mut(input)) {
-            (*sum, *square) = (0.0, 0.0);
+        if let Some((mean, variance)) = moments.means.get_mut(input).zip(moments.variances.get_mut(input)) {
+            (*mean, *variance) = (0.0, 0.0);
         }
     }
     Ok(moments)

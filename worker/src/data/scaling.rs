@@ -36,23 +36,30 @@ impl Dataset {
             // Small counts would become too small to learn from.
             Scaling::Auto if (64.0..=255.0).contains(&largest) && is_image() && is_whole() => common(255.0),
             _ if is_common => common(if largest > 0.0 { largest } else { 1.0 }),
-            _ => Some(standard(values, width)),
+            _ => Some(self.moments().scale()),
         }
     }
 
-    /// Sums over all examples, by which the scale of several owners' features is found: their number, and for
-    /// each feature the sum of its distances to these means and that of their squares.
-    pub(super) fn moments(&self, means: &[f32]) -> Moments {
+    /// The mean and the variance of each feature.
+    pub(super) fn moments(&self) -> Moments {
         let Features::Floats(values) = &self.features else { return Moments::default() };
-        // Shifting the sums once keeps the rounding error of a constant feature from growing with the examples.
+        // The sums are of distances to the first example. Squares of the features themselves would lose the digits in
+        // which years, for example, differ.
+        let mut sums = vec![(0.0, 0.0); self.feature_count];
+        for example in values.chunks_exact(self.feature_count) {
+            for (((sum, squares), value), first) in sums.iter_mut().zip(example).zip(values) {
+                let distance = f64::from(*value) - f64::from(*first);
+                *sum += distance;
+                *squares += distance * distance;
+            }
+        }
         let examples = self.len() as f64;
-        let shifted = |(((sum, squares), first), mean): (((f64, f64), &f32), &f32)| {
-            let shift = f64::from(*first) - f64::from(*mean);
-            (sum + examples * shift, squares + shift * (2.0 * sum + examples * shift))
+        let of_feature = |((sum, squares), first): ((f64, f64), &f32)| {
+            let shift = sum / examples;
+            (f64::from(*first) + shift, (squares / examples - shift * shift).max(0.0))
         };
-        let from_first = sums_from_first(values, self.feature_count);
-        let (sums, squares) = from_first.into_iter().zip(values).zip(means).map(shifted).unzip();
-        Moments { examples: self.len() as u64, sums, squares }
+        let (means, variances) = sums.into_iter().zip(values).map(of_feature).unzip();
+        Moments { examples: self.len() as u64, means, variances }
     }
 
     /// Scales the features. Bytes stay as they are.
@@ -83,33 +90,6 @@ impl Dataset {
     }
 }
 
-/// For each feature, the sum of its distances to the first example and the sum of their squares. Squares of the features
-/// themselves would lose the digits in which years, for example, differ.
-fn sums_from_first(values: &[f32], width: usize) -> Vec<(f64, f64)> {
-    let mut sums = vec![(0.0, 0.0); width];
-    for example in values.chunks_exact(width) {
-        for (((sum, squares), value), first) in sums.iter_mut().zip(example).zip(values) {
-            let distance = f64::from(*value) - f64::from(*first);
-            *sum += distance;
-            *squares += distance * distance;
-        }
-    }
-    sums
-}
-
-/// The mean and the standard deviation of each feature.
-fn standard(values: &[f32], width: usize) -> Scale {
-    let (first, sums) = (&values[..width], sums_from_first(values, width));
-    let examples = (values.len() / width) as f64;
-    let of = |((sum, squares), first): (&(f64, f64), &f32)| {
-        let mean = sum / examples;
-        let variance = (squares / examples - mean * mean).max(0.0);
-        ((f64::from(*first) + mean) as f32, libm::sqrt(variance) as f32)
-    };
-    let (means, deviations) = sums.iter().zip(first).map(of).unzip();
-    Scale { means, deviations }
-}
-
 #[cfg(test)]
 mod tests {
     use windlass_common::plan::Schema;
@@ -130,19 +110,19 @@ mod tests {
     }
 
     #[test]
-    fn pooling_gives_a_constant_column_no_deviation_whatever_the_sample() {
+    fn pooling_is_exact_for_constants_and_dates_whatever_the_sample() {
         for case in 1..100 {
-            let (means, constant) = (vec![0.37 * case as f32; 2], 2023.0 / case as f32);
-            let sites = [3, 70 * case, 10_000].map(|pairs| {
-                dataset([constant, 2022.0, constant, 2024.0].repeat(pairs), 2 * pairs).moments(&means)
+            let (constant, date) = (2023.0 / case as f32, 20_240_310.0);
+            // The last feature is 0 in four fifths of the examples, and 5 in the rest.
+            let sites = [(1, 0.0), (1, 5.0), (3, 0.0)].map(|(size, own)| {
+                let pair = [constant, date - 2.0, own, constant, date + 2.0, own];
+                dataset(pair.repeat(size * case), 2 * size * case).moments()
             });
-            let mut schema =
-                Schema { scale: Some(Scale { means, deviations: vec![9.0; 2] }), ..Schema::default() };
-            schema.pool(sites.map(|site| (site.examples, site.sums, site.squares)));
-            assert_eq!(
-                schema.scale,
-                Some(Scale { means: vec![constant, 2023.0], deviations: vec![0.0, 1.0] })
-            );
+            let sample = Scale { means: vec![0.37 * case as f32; 3], deviations: vec![9.0; 3] };
+            let mut schema = Schema { scale: Some(sample), ..Schema::default() };
+            Moments::pooled([Moments::default()].into_iter().chain(sites)).standardize(&mut schema);
+            let expected = Scale { means: vec![constant, date, 1.0], deviations: vec![0.0, 2.0, 2.0] };
+            assert_eq!(schema.scale, Some(expected));
         }
     }
 

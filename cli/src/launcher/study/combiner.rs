@@ -134,7 +134,7 @@ impl Combiner<'_> {
         let below =
             pool_sites(server.gate.training(), &draft, server.gate.sites(), remark, async |moments| {
                 let sites = moments.len();
-                let _ = sums.send(sum(moments)).await;
+                let _ = sums.send(Moments::pooled(moments)).await;
                 let _ = is_completed.await;
                 Ok(Some(sites))
             });
@@ -159,14 +159,4 @@ impl Combiner<'_> {
             took_part = &mut above => if took_part? { below.await } else { Ok(None) },
         }
     }
-}
-
-fn sum(sites: Vec<Moments>) -> Moments {
-    let add = |mut total: Moments, site: Moments| {
-        total.examples = total.examples.saturating_add(site.examples);
-        let terms = site.sums.into_iter().chain(site.squares);
-        total.sums.iter_mut().chain(&mut total.squares).zip(terms).for_each(|(sum, term)| *sum += term);
-        total
-    };
-    sites.into_iter().reduce(add).unwrap_or_default()
 }

@@ -222,7 +222,7 @@ impl Server {
         let draft = plan.clone();
         let complete = async |moments: Vec<Moments>| {
             let sites = moments.len();
-            plan.data.schema.pool(moments.into_iter().map(|of| (of.examples, of.sums, of.squares)));
+            Moments::pooled(moments).standardize(&mut plan.data.schema);
             self.adopt(plan).map(|()| Some(sites))
         };
         pool_sites(self.gate.training(), &draft, self.gate.sites(), remark, complete).await
