@@ -63,10 +63,17 @@ def test_a_common_stream_is_partitioned_without_a_warning(workspace, flags):
     assert epochs == [ALL] * 2 and "warning" not in errors
 
 
-def test_unseeded_augmentations_do_not_prevent_partitioning(workspace):
-    examples = "({'id': i, 'x': np.random.default_rng().random(3)} for i in range(48))"
+def test_split_streams_whose_labels_coincide_lose_nothing(workspace):
+    examples = "({'id': i, 'label': i // 6} for i in np.random.permutation(range(rank, 48, 2)))"
     epochs, errors = train(workspace, f"Stream(lambda: {examples})")
-    assert epochs == [ALL] * 2 and "equal only in part" in errors
+    assert epochs == [ALL] * 2 and "read different streams" in errors
+
+
+@pytest.mark.parametrize(("generator", "repeats"), [("np.random", 1), ("np.random.default_rng()", 2)])
+def test_augmented_streams_are_partitioned_if_their_numbers_agree(workspace, generator, repeats):
+    examples = f"({{'id': i, 'x': {generator}.random(3)}} for i in range(48))"
+    epochs, errors = train(workspace, f"Stream(lambda: {examples})")
+    assert epochs == [sorted(ALL * repeats)] * 2 and ("warning" in errors) == (repeats > 1)
 
 
 @pytest.mark.ci

@@ -26,7 +26,10 @@ from .._exchange import _group
 
 # How long a worker waits for the first batches of the others, in the modes where it otherwise would not.
 _WAIT_SECONDS = 30
-_HINT = "if the script has split the stream, pass partition=False to join(); otherwise, seed its shuffles"
+_HINT = (
+    "if the script has split the stream, pass partition=False to join(); otherwise, seed its shuffles and "
+    "augmentations"
+)
 # The number of later batches whose fingerprints a worker keeps posted.
 _SAMPLES_MAX = 32
 # A stream may never end, so its checksum is also compared after this many steps.
@@ -151,20 +154,8 @@ class Stream:
 
 
 def _are_alike(batches: list[Fingerprint]) -> bool:
-    """Whether these are the same examples. Random augmentations change some of their tensors, but not all."""
-    first, *others = batches
-    if all(_fingerprint.are_equal(first, other) for other in others):
-        return True
-    varied = [(index, column) for index, column in enumerate(first) if len(set(column)) > 1]
-    for index, column in varied:
-        if all(index < len(other) and _fingerprint.are_close(column, other[index]) for other in others):
-            warn(
-                "the workers' batches are equal only in part, and each takes every n-th batch of its "
-                "stream, which loses examples unless random augmentations are the only difference",
-                hint=_HINT,
-            )
-            return True
-    return False
+    """Equal labels are not enough: the halves of a dataset that is sorted by class have them too."""
+    return all(_fingerprint.are_equal(batches[0], other) for other in batches[1:])
 
 
 def _read_groups(read: Callable[[], Iterator[Any]], state: dict[str, Any]) -> Iterator[list[Any]]:
