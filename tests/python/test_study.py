@@ -343,6 +343,20 @@ def test_the_organizer_is_warned_of_an_outlier_that_distorts_the_scaling(study):
     assert re.findall(r'standard deviation of "(\w)" is \S+ at (\w+)', server.output) == [("b", "s1")]
 
 
+@pytest.mark.parametrize(
+    ("first", "step", "warns"), [(20240315, 1, True), (20240315, 9, True), (2022, 1, False)]
+)
+def test_a_column_that_float32_rounds_is_named_in_a_study_and_in_a_local_run(study, first, step, warns):
+    server = start_built_in(study, "")
+    rows = "".join(f"{i % 5},{first + step * (i % 3)},{i % 7},2023,class{i % 3}\n" for i in range(60))
+    for site in range(3):
+        (study.workspace.path / f"data{site}/train.csv").write_text("a,b,c,d,label\n" + rows)
+    finish(*(study.join(f"s{site}", "--data", f"data{site}") for site in range(3)), server)
+    local = study.workspace.run("windlass", "train", "--data", "data0/train.csv", "--epochs", 1)
+    for output in server.output, local.stderr:
+        assert re.findall(r'the feature "(\w)" stays so close .* accurate\n', output) == ["b"] * warns
+
+
 def test_a_site_that_misses_a_deadline_is_told(study):
     server = study.start([0, 1], "--rounds 100 --round-deadline 1s --quorum 1")
     sites = [study.site(0, "--sleep 0.2 --hold 0"), study.site(1, "--hold 0")]
