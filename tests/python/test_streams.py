@@ -50,6 +50,13 @@ def test_a_stream_that_the_script_has_split_is_not_split_again(workspace, flags)
     assert epochs == [ALL] * 2 and "read different streams" in errors
 
 
+def test_a_stream_that_is_not_partitioned_gets_a_note_about_its_shuffles(workspace):
+    setup = "import functools\nwindlass.torch.join = functools.partial(windlass.torch.join, partition=False)"
+    stream = "Stream(lambda: ({'id': i} for i in np.random.default_rng(0).permutation(48)[rank::2]))"
+    epochs, errors = train(workspace, stream, setup=setup)
+    assert epochs == [ALL] * 2 and "a shuffle before the split loses examples" in errors
+
+
 def test_a_stream_with_its_own_unseeded_shuffle_loses_nothing(workspace):
     epochs, errors = train(
         workspace, "Stream(lambda: ({'id': i} for i in np.random.default_rng().permutation(48)))"

@@ -35,6 +35,7 @@ class PartitionedLoader:
     def __init__(self, loader: Any, partition: bool, labels: Any, is_federated: bool) -> None:
         self.original = loader
         self.division = division_of(loader, partition, is_federated)
+        self._is_partitioning_off = not partition
         # The dataset that all workers must have, because they partition it by position.
         self._common = None if self.division is Division.OWN else getattr(loader, "dataset", loader)
         # An Opacus loader draws its own batches, from the examples that stay with this worker.
@@ -169,6 +170,11 @@ class PartitionedLoader:
         if is_indexed and self._common is not None and world_size() > 1:
             key = f"epoch {cursor.epoch} of training {training.strategy.progress.training}"
             _agreement.record_dataset(key, self._common)
+        if not is_indexed and self._is_partitioning_off and world_size() > 1:
+            note(
+                "with partition=False, each worker reads its stream with its own random numbers, so a "
+                "shuffle before the split loses examples, unless it has a seeded generator of its own"
+            )
 
     def read_rest(self, epoch: Epoch) -> Iterator[Any]:
         """Returns all batches except the first of this worker, for a loop that turns out not to train."""
@@ -275,9 +281,9 @@ def _train(loader: PartitionedLoader, training: Training, completed: list[int]) 
                     training.manual_update_check.run()
                 if delivered and not opened[0][1].has_trained:
                     warn(
-                        "a loop over the loader did not train, and got only this worker's batches",
-                        hint="put it inside torch.no_grad() to get all batches; to train, call "
-                        "backward() in it",
+                        "a loop over the loader did not train while it ran, and got only this worker's batches",
+                        hint="to evaluate on all batches, put it inside torch.no_grad(); to train, call "
+                        "backward() in it, or its examples are not counted",
                     )
                 return
     finally:
