@@ -361,3 +361,26 @@ def test_a_restart_names_the_variables_that_it_has_reset(workspace, state, incre
     body = RESTARTED.replace("STATE", state).replace("INCREMENT", increment)
     errors = workspace.train(TORCH.format(body=body), "--workers 1 --servers 1").stderr
     assert re.findall("that the loop changes: (.*)", errors) == names
+
+
+FOLLOWED_HINT = """
+import copy
+data, weights, alone = torch.randn(21, 2), torch.tensor([1.0, 5, 25]), copy.deepcopy(model)
+labels = lambda x: (x > 0).sum(1)
+loader = DataLoader(data, 4, drop_last=True)
+summed = lambda x: nn.functional.cross_entropy(model(x), labels(x), weights, reduction="sum")
+loss_of = lambda x: summed(x) / windlass.mean(weights[labels(x)].sum())
+train(join())
+windlass.torch.finish(model)
+optimizer = torch.optim.SGD(alone[1].parameters(), lr=0.1)
+loss_of = lambda x: nn.functional.cross_entropy(alone(x), labels(x), weights)
+train(DataLoader(data, 8, drop_last=True))
+print("difference", float((model[1].weight - alone[1].weight).detach().abs().max()))
+"""
+
+
+@requires("torch")
+@pytest.mark.ci
+def test_following_the_hint_about_class_weights_gives_the_model_of_one_process(workspace):
+    done = workspace.train(TORCH.format(body=FOLLOWED_HINT), "--workers 2")
+    assert float(re.search(r"difference (\S+)", done.stdout)[1]) < 1e-6 and "warning:" not in done.stderr

@@ -27,7 +27,10 @@ _FILES_MAX, _RECORDS_MAX, _TEXT_MAX = 1000, 16, 1000
 _WARNINGS_MAX = 4
 _ARGUMENTS = sys.argv[1:]
 
-NORMALIZE_HINT = "to match that, sum the loss, and divide it by windlass.mean() of the total weight"
+NORMALIZE_HINT = (
+    "to match that, give all workers equal batches with drop_last=True, sum the loss, and divide it by "
+    "windlass.mean() of the total weight"
+)
 
 Kind = Literal["datasets", "draws", "frozen", "loss factors", "loads", "streams"]
 _records: dict[str, dict[str, Any]] = {}

@@ -173,7 +173,8 @@ class PartitionedLoader:
         if not is_indexed and self._is_partitioning_off and world_size() > 1:
             note(
                 "with partition=False, each worker reads its stream with its own random numbers, so a "
-                "shuffle before the split loses examples, unless it has a seeded generator of its own"
+                "shuffle before the split loses examples, even after random.seed(), unless it uses a "
+                "generator such as random.Random(epoch)"
             )
 
     def read_rest(self, epoch: Epoch) -> Iterator[Any]:
@@ -281,7 +282,7 @@ def _train(loader: PartitionedLoader, training: Training, completed: list[int]) 
                     training.manual_update_check.run()
                 if delivered and not opened[0][1].has_trained:
                     warn(
-                        "a loop over the loader did not train while it ran, and got only this worker's batches",
+                        "a loop over the loader did not train, and got only this worker's batches",
                         hint="to evaluate on all batches, put it inside torch.no_grad(); to train, call "
                         "backward() in it, or its examples are not counted",
                     )

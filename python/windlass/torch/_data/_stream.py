@@ -27,8 +27,8 @@ from .._exchange import _group
 # How long a worker waits for the first batches of the others, in the modes where it otherwise would not.
 _WAIT_SECONDS = 30
 _HINT = (
-    "give the stream's shuffles and augmentations seeded generators, since an unseeded shuffle before a "
-    "split loses examples; if the script splits the stream, you can then pass partition=False to join()"
+    "shuffle and augment with a generator such as random.Random(epoch), since workers that shuffle "
+    "differently before a split lose examples; if the script splits the stream, then pass partition=False"
 )
 # The number of later batches whose fingerprints a worker keeps posted.
 _SAMPLES_MAX = 32
