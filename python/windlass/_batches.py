@@ -99,6 +99,7 @@ def deliver(strategy: Strategy, open_epoch: Callable[[Cursor], Epoch]) -> Genera
                 epoch = open_epoch(cursor)
             yield from _deliver_epoch(strategy, cursor, epoch)
     finally:
+        strategy.uneven_examples = None
         strategy.progress.close_epoch(cursor)
 
 
@@ -124,6 +125,7 @@ def _deliver_epoch(strategy: Strategy, cursor: Cursor, epoch: Epoch) -> Iterator
             progress.batches_to_skip -= 1
             continue
         is_first = False
+        strategy.uneven_examples = None if batch.is_even else batch.examples
         yield batch
     if cursor.is_resumed and is_first and not strategy.averages:
         progress.follows_empty_epoch = True

@@ -52,6 +52,13 @@ def mean(value: Any, weight: float = 1) -> Any:
                 hint="pass validate= to join() to pool metrics, and agree on statistics of the data in "
                 "advance",
             )
+        examples = strategy.uneven_examples if strategy.averages else None
+        if examples is not None and weight != examples and (examples == 0 or weight == 1):
+            warn(
+                "windlass.mean() counts a short batch or a filler like a full batch, so a loss that is "
+                "divided by it has the wrong scale in the last steps of an epoch",
+                hint="pass drop_last=True; in a stream, also give every worker the same number of batches",
+            )
         strategy.replica.wait_for_steps()
         caller = sys._getframe(1)
         array = strategy.mean(array, float(weight), key=f"{caller.f_code.co_name}:{caller.f_lineno}")

@@ -36,6 +36,7 @@ for x in join():
     optimizer.step()
 """
 CROSS_ENTROPY = "loss_of = lambda x: nn.functional.cross_entropy(model(x), torch.arange(len(x)) % 3, {})"
+BY_MEAN = "loss_of = lambda x: model(x).sum() / windlass.mean(x.abs().sum())\ntrain(join())"
 EXTRA_STATE = """
 class Counter(nn.Identity):
     get_extra_state, set_extra_state = lambda self: 1, lambda self, state: None
@@ -119,13 +120,15 @@ TORCH_CASES = {
         "",
         None,
     ),
+    "mean of a short batch": (BY_MEAN, "", "like a full batch"),
+    "mean of a filler": ("loader = iter(torch.randn(3, 4, 2))\n" + BY_MEAN, "", "like a full batch"),
     "mean over tokens": (
         "loss_of = lambda x: model(x).sum() / x.abs().sum()\ntrain(join())",
         "",
         "by another number",
     ),
     "mean over all workers' tokens": (
-        "loss_of = lambda x: model(x).sum() / windlass.mean(x.abs().sum())\ntrain(join())",
+        "loader = DataLoader(loader.dataset, 4, drop_last=True)\n" + BY_MEAN,
         "",
         None,
     ),
