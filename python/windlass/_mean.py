@@ -55,9 +55,10 @@ def mean(value: Any, weight: float = 1) -> Any:
         examples = strategy.uneven_examples if strategy.averages else None
         if examples is not None and weight != examples and (examples == 0 or weight == 1):
             warn(
-                "windlass.mean() counts a short batch or a filler like a full batch, so a loss that is "
-                "divided by it has the wrong scale in the last steps of an epoch",
-                hint="pass drop_last=True; in a stream, also give every worker the same number of batches",
+                f"windlass.mean() counts {'a short batch' if examples else 'a filler'} like a full batch, so "
+                "a value that comes from the batch is inexact in the last step of an epoch",
+                hint="if training depends on it, pass drop_last=True, and in a stream, also give every "
+                "worker the same number of batches",
             )
         strategy.replica.wait_for_steps()
         caller = sys._getframe(1)

@@ -122,6 +122,7 @@ TORCH_CASES = {
     ),
     "mean of a short batch": (BY_MEAN, "", "like a full batch"),
     "mean of a filler": ("loader = iter(torch.randn(3, 4, 2))\n" + BY_MEAN, "", "like a full batch"),
+    "mean after a step": ("for x in join():\n train([x])\n windlass.mean(x.mean())", "", "like a full batch"),
     "mean over tokens": (
         "loss_of = lambda x: model(x).sum() / x.abs().sum()\ntrain(join())",
         "",

@@ -44,7 +44,7 @@ class Strategy(abc.ABC):
         self.is_finished = False
         # Whether the script may hold gradients for its next step. No checkpoint or snapshot has those.
         self.is_in_step = False
-        # The examples in this worker's batch until its step, if other workers have another number.
+        # The examples in this worker's current batch, if other workers have another number.
         self.uneven_examples: int | None = None
         # Whether the script has loaded weights that the other workers do not know about yet.
         self.has_loaded_weights = False
@@ -110,7 +110,6 @@ class Strategy(abc.ABC):
     def after_step(self, examples: int, loss: float | None = None) -> None:
         """Call this after an optimizer has changed the replica, with the examples since the last call."""
         self.is_in_step = False
-        self.uneven_examples = None
         if self._stopped_at is not None:
             self.replica.write(self._stopped_at)
             return
