@@ -48,7 +48,7 @@ class NoiseSchedule:
                 setattr(self._wrapper(), name, state["current"][name])
 
 
-def scheduler_types() -> tuple[type, ...]:
+def scheduler_types() -> tuple[type[Any], ...]:
     """Returns the base classes of Opacus's schedulers, if it has been imported."""
     modules = {name: sys.modules.get(f"opacus.schedulers.{module}") for module, name in _SCHEDULERS.items()}
     return tuple(getattr(module, name) for name, module in modules.items() if module is not None)
