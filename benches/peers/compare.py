@@ -61,7 +61,7 @@ def parse():
     )
     parser.add_argument("--pairs", type=int, default=5, help="how often both are measured [default: 5]")
     parser.add_argument(
-        "--passes", type=float, default=4.0, help="passes over the data in a training [default: 4]"
+        "--epochs", "--passes", type=float, default=4.0, help="epochs in each run [default: 4]"
     )
     parser.add_argument("--batch", type=int, default=64, help="examples per step [default: 64]")
     parser.add_argument("--workers", type=int, default=2, help="worker processes [default: 2]")
@@ -100,7 +100,7 @@ def parse():
     for name in ["pairs", "batch", "workers"]:
         if getattr(flags, name) < 1:
             parser.error(f"--{name} is {getattr(flags, name)}, but at least 1 is needed")
-    for name in ["passes", "rate", "deadline"]:
+    for name in ["epochs", "rate", "deadline"]:
         if not 0 < getattr(flags, name) < float("inf"):
             parser.error(f"--{name} is {getattr(flags, name)}, but a number above 0 is needed")
     if not flags.data.is_dir():
@@ -201,7 +201,7 @@ def tensorflow(flags, other):
     with tempfile.TemporaryDirectory(prefix="windlass-peers.") as folder:
         command = [sys.executable, str(TENSORFLOW / "train.py"), "--data", str(flags.data), "--logs", folder]
         command += ["--workers", str(flags.workers), "--batch", str(flags.batch), "--rate", str(flags.rate)]
-        command += ["--steps", str(round(flags.passes * EXAMPLES / flags.batch)), *flags.tensorflow_flags]
+        command += ["--steps", str(round(flags.epochs * EXAMPLES / flags.batch)), *flags.tensorflow_flags]
         output, started = run(command, flags.deadline, folder, turns.take)
     result = json.loads(output.splitlines()[-1])
     first = result["first_step_at"] - started
@@ -234,7 +234,7 @@ def windlass(flags, more):
             "--batch-size",
             str(flags.batch),
             "--epochs",
-            str(flags.passes),
+            str(flags.epochs),
         ]
         command += ["--lr", str(flags.rate), "--schedule", "constant", "--warmup", "0"]
         command += ["--evaluate-every", "1000000000", "--data", str(flags.data), "--run-dir", str(run_dir)]
