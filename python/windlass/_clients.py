@@ -51,12 +51,12 @@ def aborting_on_error(run: Client) -> Iterator[None]:
 class ClientCalls:
     """Surrounds the calls of a function that trains or evaluates one client."""
 
-    def __init__(self) -> None:
+    def __init__(self, *functions: Any) -> None:
         # These follow the script's seed if it has set one, and otherwise that of the run.
         with _random.preserved():
             self._seeds = _random.draw_seeds()
         self._count = 0
-        self._generators = Generators()
+        self._generators = Generators(functions)
 
     @contextlib.contextmanager
     def client(self, *numbers: int) -> Iterator[None]:
@@ -74,7 +74,8 @@ class ClientCalls:
         is_checked = link.size > 1 and self._count <= max(_agreement.STEPS)
         session.client_log = functools.partial(_log, run)
         try:
-            with self._generators.recording_draws() if is_checked else contextlib.nullcontext():
+            check = self._generators.recording_draws() if is_checked else contextlib.nullcontext()
+            with self._generators.reseeded(*numbers), check:
                 yield
         finally:
             session.client_log = None
@@ -140,7 +141,7 @@ def train_clients(
     layout.pack(parameters, values)
 
     run: Client | None = None
-    calls = ClientCalls()
+    calls = ClientCalls(fit)
 
     def train(client: int, round_: int) -> tuple[Any, int, float]:
         """Returns the client's pseudo-gradient, number of examples and loss."""

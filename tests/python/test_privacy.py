@@ -198,6 +198,30 @@ def test_simulated_clients_draw_their_own_numbers_on_any_number_of_workers(works
     assert '"inside"' in (workspace.path / "run4/events.jsonl").read_text()
 
 
+SHARED_GENERATORS = """
+import random, types, numpy as np, torch, windlass
+modern, python, other = np.random.default_rng(0), random.Random(0), torch.Generator().manual_seed(0)
+mechanism = types.SimpleNamespace(legacy=np.random.RandomState(0))
+def draw():
+    from_numpy = modern.random(), modern.spawn(1)[0].random(), mechanism.legacy.rand()
+    return *from_numpy, python.random(), torch.rand((), generator=other).item()
+def fit(parameters, config):
+    parameters[0][config["round"], config["client"]] = draw()
+    return parameters, 1, {}
+windlass.train_clients(fit, [np.zeros((2, 4, 5), np.float32)], clients=4, rounds=2)
+assert modern.random() == np.random.default_rng(0).random()
+"""
+
+
+@requires("torch")
+def test_simulated_clients_draw_their_own_numbers_from_the_scripts_generators(workspace):
+    for workers in 1, 2:
+        done = workspace.train(SHARED_GENERATORS, f"--mode fedavg --workers {workers}", run=f"run{workers}")
+        assert "reseeded for each client" in done.stderr and "warning" not in done.stderr
+    first, second = (workspace.model(f"run{workers}")["parameter0"] for workers in (1, 2))
+    assert len(np.unique(first)) == 40 and np.array_equal(first, second)
+
+
 OWN_GENERATOR = """
 import random, numpy as np, windlass
 {setup}
@@ -207,23 +231,20 @@ def fit(parameters, config):
 windlass.train_clients(fit, [np.zeros(1)], clients=4, rounds=1)
 """
 JAX_KEY = "from jax.random import *; g = [key(0)]"
-TORCH_GENERATOR = "import torch; g = torch.Generator().manual_seed(0)"
+TORCH_GENERATOR = "import torch; g = [torch.Generator().manual_seed(0)]"
 
 
 @pytest.mark.parametrize(
     ("setup", "draw", "is_repeated"),
     [
-        ("g = np.random.default_rng(0)", "g.random(k + 1).sum()", True),
-        ("g = np.random.RandomState(0)", "g.rand()", True),
-        ("g = np.random.default_rng(0)", "g.spawn(1)[0].random()", True),
+        ("g = [np.random.default_rng(0)]", "g[0].random(k + 1).sum()", True),
         pytest.param(JAX_KEY, "(g.append(split(g.pop())[0]) or 0)", True, marks=needs_jax),
         pytest.param(JAX_KEY, "float(uniform(fold_in(g[0], k)))", False, marks=needs_jax),
-        ("g = random.Random(0)", "g.random()", True),
         ("g = np.random.default_rng()", "g.random()", False),
         ("g = [np.random.default_rng(k) for k in range(4)]", "g[k].random() + np.random.rand()", False),
-        pytest.param(TORCH_GENERATOR, "torch.rand((), generator=g).item()", True, marks=needs_torch),
+        pytest.param(TORCH_GENERATOR, "torch.rand((), generator=g[0]).item()", True, marks=needs_torch),
         pytest.param(
-            TORCH_GENERATOR, "torch.rand((), generator=g.manual_seed(k)).item()", False, marks=needs_torch
+            TORCH_GENERATOR, "torch.rand((), generator=g[0].manual_seed(k)).item()", False, marks=needs_torch
         ),
     ],
 )

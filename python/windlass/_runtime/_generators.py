@@ -1,46 +1,57 @@
 """Looks after the generators that outlive the calls of a simulated client's function.
 
 Each worker has its own copy of such a generator, so clients on different workers would get the same numbers.
-Those of Keras's layers are reseeded for each call. The script's own only get a warning, because it may depend
-on their exact sequence, for example to derive masks that cancel.
+Those of Keras's layers, and those that the function reaches through variables and attributes, are therefore
+reseeded for each call. One in a list or a dict may belong to some of the clients, which may depend on its
+exact sequence, for example to derive masks that cancel. It only gets a warning if it repeats its numbers.
 """
 
 import contextlib
 import gc
-import hashlib
-import pickle
-import random
 import secrets
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import numpy as np
 
+from .._errors import note
 from .._state import _random
+from .._state._own_generators import (
+    among,
+    digest,
+    in_states,
+    is_unseeded_numpy,
+    reachable,
+    seeded_state,
+    state_of,
+)
 from . import _agreement
 
 
 class Generators:
     """The generators in this process, except the global ones of Python, NumPy and PyTorch."""
 
-    def __init__(self) -> None:
-        self._own: list[Any] = []
+    def __init__(self, functions: Sequence[Any]) -> None:
+        self._functions = functions
+        # The generators that every client uses, and all others.
+        self._shared: list[Any] = []
+        self._others: list[Any] = []
         # Each `SeedGenerator` with the seed that it had when it was found.
         self._keras: dict[Any, int] = {}
 
     def find(self) -> None:
         """Searches the whole heap."""
-        kinds = {random.Random, np.random.Generator, np.random.RandomState, np.random.SeedSequence}
-        methods: list[Any] = [random.random, np.random.rand]
-        global_ids = {id(method.__self__) for method in methods}
-        if (torch := sys.modules.get("torch")) is not None:
-            kinds.add(torch.Generator)
-            global_ids.update(map(id, [torch.default_generator, *torch.cuda.default_generators]))
+        # At a site, a call that is repeated must not repeat its noise.
+        functions = () if _random.has_secrets() else self._functions
+        named = [own for root in functions for own in reachable(root, through_containers=False)]
+        named = [own for own in named if not is_unseeded_numpy(own)]
+        # `Generator.spawn` draws from the seed sequence.
+        sequences = [own.bit_generator.seed_seq for own in named if isinstance(own, np.random.Generator)]
+        self._shared = among(named + sequences)
         # The garbage collector does not track PyTorch's generators, only the objects that refer to them.
-        heap, kind_ids = gc.get_referents(*gc.get_objects()), set(map(id, kinds))
-        found = {id(value): value for value in heap if id(type(value)) in kind_ids}
-        self._own = [generator for key, generator in found.items() if key not in global_ids]
+        heap = gc.get_referents(*gc.get_objects())
+        self._others = [own for own in among(heap) if own not in self._shared]
         if (kind := getattr(sys.modules.get("keras.random"), "SeedGenerator", None)) is not None:
             for generator in {value for value in heap if type(value) is kind} - self._keras.keys():
                 # One that was created during tracing cannot be read. Each backend has its own error.
@@ -55,11 +66,27 @@ class Generators:
             generator.state.assign(np.array([seed, 0], generator.state.dtype))
 
     @contextlib.contextmanager
+    def reseeded(self, *numbers: int) -> Iterator[None]:
+        """Within the block, each shared generator's draws follow from its state and these numbers."""
+        states = [seeded_state(own, digest((_state(own), numbers))) for own in self._shared]
+        with in_states(self._shared, states):
+            before = list(map(_state, self._shared))
+            yield
+            if before != list(map(_state, self._shared)):
+                note(
+                    "the clients share a generator of the script, so it is reseeded for each client and "
+                    "round; draw anything that they must have in common before training"
+                )
+
+    @contextlib.contextmanager
     def recording_draws(self) -> Iterator[None]:
         """Records the first state of each generator that the block draws from, to compare between workers."""
-        before, keys = [(_state(generator), _torch_seed(generator)) for generator in self._own], _jax_keys()
+        before, keys = (
+            [(_state(generator), _torch_seed(generator)) for generator in self._others],
+            _jax_keys(),
+        )
         yield
-        for generator, (state, seed) in zip(self._own, before, strict=True):
+        for generator, (state, seed) in zip(self._others, before, strict=True):
             if _state(generator) != state and _torch_seed(generator) == seed:
                 _agreement.record("draws", state, type(generator).__module__.partition(".")[0])
         # A script advances a key by replacing it.
@@ -68,19 +95,7 @@ class Generators:
 
 
 def _state(generator: Any) -> str:
-    if isinstance(generator, random.Random):
-        return _digest(generator.getstate())
-    if isinstance(generator, np.random.Generator):
-        return _digest(generator.bit_generator.state)
-    if isinstance(generator, np.random.RandomState):
-        return _digest(generator.get_state(legacy=False))
-    if isinstance(generator, np.random.SeedSequence):
-        return _digest(generator.state)
-    return _digest(generator.get_state().numpy())
-
-
-def _digest(state: object) -> str:
-    return hashlib.sha256(pickle.dumps(state)).hexdigest()
+    return hex(digest(state_of(generator)))
 
 
 def _torch_seed(generator: Any) -> int | None:
@@ -94,4 +109,6 @@ def _jax_keys() -> set[str]:
         return set()
     gc.collect()
     arrays = jax.live_arrays()
-    return {_digest(array.tolist()) for array in arrays if array.shape == (2,) and array.dtype == np.uint32}
+    return {
+        hex(digest(array.tolist())) for array in arrays if array.shape == (2,) and array.dtype == np.uint32
+    }

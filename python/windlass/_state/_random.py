@@ -148,6 +148,11 @@ def is_secret(name: str) -> bool:
     return name in _secret
 
 
+def has_secrets() -> bool:
+    """Whether any generator is secret."""
+    return bool(_secret)
+
+
 def end_secrecy() -> None:
     """Lets all generators be seeded and saved again."""
     _secret.clear()

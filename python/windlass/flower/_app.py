@@ -68,7 +68,8 @@ class App:
         sys.path.insert(0, str(directory))
         _set_task_identity()
         self._client_app = self._load("clientapp")
-        self.calls = ClientCalls()
+        handlers = getattr(self._client_app, "_registered_funcs", {}).values()
+        self.calls = ClientCalls(self._client_app, *handlers)
 
     def run_server(self, grid: Any, start: Callable[..., Result]) -> None:
         """Runs the ServerApp, with `start` in place of `Strategy.start`."""
