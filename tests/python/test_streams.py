@@ -50,18 +50,55 @@ def test_a_stream_that_the_script_has_split_is_not_split_again(workspace, flags)
     assert epochs == [ALL] * 2 and "read different streams" in errors
 
 
-def test_a_stream_that_is_not_partitioned_gets_a_note_about_its_shuffles(workspace):
-    setup = "import functools\nwindlass.torch.join = functools.partial(windlass.torch.join, partition=False)"
-    stream = "Stream(lambda: ({'id': i} for i in np.random.default_rng(0).permutation(48)[rank::2]))"
-    epochs, errors = train(workspace, stream, setup=setup)
-    assert epochs == [ALL] * 2 and "a shuffle before the split loses examples" in errors
+GENERATORS = """
+import functools, random
+from numpy.random import default_rng
+at_module_level = default_rng()
+class Shuffler:
+    def __init__(self):
+        self.generators = [random.Random()]
+    def __call__(self):
+        return self.generators[0].sample(range(48), 48)
+orders = [
+    lambda: random.sample(range(48), 48),
+    lambda: torch.randperm(48).tolist(),
+    lambda: default_rng().permutation(48),
+    lambda: random.Random().sample(range(48), 48),
+    lambda: at_module_level.permutation(48),
+    Shuffler(),
+]
+def streams(part):
+    return [Stream(lambda order=order: ({'id': i} for i in order()[part])) for order in orders]
+"""
+NO_PARTITION = "windlass.torch.join = functools.partial(windlass.torch.join, partition=False)\n"
+PROCESSES = "DataLoader = functools.partial(DataLoader, num_workers=1, persistent_workers=True)\n"
+SETTINGS = [
+    pytest.param("", "", id="sync"),
+    pytest.param("--mode async", PROCESSES, id="async-processes", marks=pytest.mark.slow),
+    pytest.param("--mode fedavg", "", id="fedavg", marks=pytest.mark.slow),
+]
 
 
-def test_a_stream_with_its_own_unseeded_shuffle_loses_nothing(workspace):
-    epochs, errors = train(
-        workspace, "Stream(lambda: ({'id': i} for i in np.random.default_rng().permutation(48)))"
-    )
-    assert epochs == [sorted(ALL * 2)] * 2 and "read different streams" in errors
+@pytest.mark.parametrize(("flags", "setup"), SETTINGS)
+def test_any_unseeded_shuffle_yields_each_example_once(workspace, flags, setup):
+    datasets = "*streams(slice(None)), *streams(slice(rank, None, 2))"
+    assert train(workspace, datasets, flags, GENERATORS + setup)[0] == [ALL] * 24
+
+
+@pytest.mark.parametrize(("flags", "setup"), SETTINGS)
+def test_without_partitioning_a_split_loses_nothing_and_samples_differ(workspace, flags, setup):
+    datasets = "*streams(slice(rank, None, 2)), *streams(slice(8))"
+    epochs, errors = train(workspace, datasets, flags, GENERATORS + NO_PARTITION + setup)
+    assert epochs[:12] == [ALL] * 12 and "warning" not in errors
+    assert all(len(epoch) == 16 and len(set(epoch)) > 8 for epoch in epochs[12:])
+
+
+def test_a_stream_draws_new_numbers_in_each_epoch_although_the_model_draws_too(workspace):
+    setup = "torch.nn.modules.module.register_module_forward_hook(lambda *call: call[2] * torch.rand(()))"
+    draws = "np.random.randint(10**6, size=48)", "torch.randint(10**6, [48])"
+    datasets = ", ".join(f"Stream(lambda: ({{'id': i}} for i in {draw}))" for draw in draws)
+    epochs, _ = train(workspace, datasets, setup=setup)
+    assert len(set(sum(epochs, []))) == 4 * 48
 
 
 @pytest.mark.parametrize("flags", ["", "--mode async"])
@@ -76,11 +113,11 @@ def test_split_streams_whose_labels_coincide_lose_nothing(workspace):
     assert epochs == [ALL] * 2 and "read different streams" in errors
 
 
-@pytest.mark.parametrize(("generator", "repeats"), [("np.random", 1), ("np.random.default_rng()", 2)])
-def test_augmented_streams_are_partitioned_if_their_numbers_agree(workspace, generator, repeats):
-    examples = f"({{'id': i, 'x': {generator}.random(3)}} for i in range(48))"
-    epochs, errors = train(workspace, f"Stream(lambda: {examples})")
-    assert epochs == [sorted(ALL * repeats)] * 2 and ("warning" in errors) == (repeats > 1)
+def test_a_stream_with_unseeded_augmentations_is_partitioned(workspace):
+    stream = "Stream(lambda: ({{'id': i, 'x': {}.random(3)}} for i in range(48)))"
+    datasets = ", ".join(map(stream.format, ["np.random", "default_rng()", "at_module_level"]))
+    epochs, errors = train(workspace, datasets, setup=GENERATORS)
+    assert epochs == [ALL] * 6 and "warning" not in errors
 
 
 @pytest.mark.ci

@@ -10,7 +10,7 @@ from .._runtime._launcher import is_alone, rank
 from .._session import session
 from .._state import _random
 from . import _observer
-from ._data import _huggingface
+from ._data import _huggingface, _stream_random
 from ._drivers._joined import Joined, Request
 from ._embedding import Embedding, EmbeddingBag
 from ._exchange import _group
@@ -176,6 +176,7 @@ if not is_alone():
     _random.seed_unseeded_torch()
     _observer.install()
     _huggingface.install()
+    _stream_random.install()
 if torch.distributed.is_available():
     from . import _distributed
 

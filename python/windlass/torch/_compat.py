@@ -179,3 +179,9 @@ def uses_python_reducer(wrapper: DistributedDataParallel) -> bool:
 def is_in_join(wrapper: DistributedDataParallel) -> bool:
     """Whether the script has used DDP's `join()` for uneven inputs."""
     return bool(wrapper._join_config.enable)
+
+
+def stop_persistent_workers(loader: Any) -> None:
+    """Makes the next epoch of a DataLoader start new processes, with new seeds."""
+    if getattr(loader, "persistent_workers", False):
+        loader._iterator = None

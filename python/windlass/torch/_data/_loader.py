@@ -18,6 +18,7 @@ from ..._runtime import _agreement
 from ..._runtime._launcher import rank, worker_info, world_size
 from ..._state._progress import Cursor
 from .. import _privacy
+from .._exchange import _group
 from .._exchange._average import AverageTraining
 from .._exchange._group import Follower
 from .._exchange._training import Training
@@ -42,7 +43,7 @@ class PartitionedLoader:
         self.is_poisson = _privacy.is_poisson(loader)
         if self.is_poisson and self.division is not Division.OWN:
             self.original, self.division = _poisson.partition(loader, labels), Division.OWN
-        self.has_indices, self._stream = has_indices(loader) and not self.is_poisson, Stream()
+        self.has_indices, self._stream = has_indices(loader) and not self.is_poisson, Stream(loader)
         self._batching = Batching(loader, labels) if self.has_indices else None
         self._fetcher = None if self._batching is None else Fetcher(loader)
         if self._batching is None and self.division is Division.FIXED and worker_info().partition != "iid":
@@ -116,10 +117,26 @@ class PartitionedLoader:
 
     def _own_stream(self, training: Training | None, epoch: int) -> Iterator[Any]:
         if self.division is Division.OWN:
+            if training is not None and self._may_be_split(training):
+                return self._stream.all_batches(self.read_all, training.strategy, epoch)
             return self.read_all()
         if isinstance(self.original, (list, tuple)) or world_size() == 1:
             return itertools.islice(self.read_all(), rank(), None, world_size())
         return self._stream.own_batches(self.read_all, None if training is None else training.strategy, epoch)
+
+    def _may_be_split(self, training: Training) -> bool:
+        """Whether the script may shuffle a stream that all workers have, and then split it itself."""
+        is_private = training.strategy.launcher.is_private or training.privacy is not None
+        if not self._is_partitioning_off or is_private or world_size() == 1:
+            return False
+        # An iterator cannot begin again, and the other processes of a torchrun job could not follow.
+        if isinstance(self.original, Iterator) or _group.has_peers():
+            note(
+                "each worker reads this stream with its own random numbers, so a shuffle before a split "
+                "needs a generator such as random.Random(epoch)"
+            )
+            return False
+        return not isinstance(self.original, (list, tuple)) and worker_info().partition != "own"
 
     def open_epoch(self, training: Training, cursor: Cursor) -> Epoch:
         """Returns the source of this worker's batches."""
@@ -170,12 +187,6 @@ class PartitionedLoader:
         if is_indexed and self._common is not None and world_size() > 1:
             key = f"epoch {cursor.epoch} of training {training.strategy.progress.training}"
             _agreement.record_dataset(key, self._common)
-        if not is_indexed and self._is_partitioning_off and world_size() > 1:
-            note(
-                "with partition=False, each worker reads its stream with its own random numbers, so a "
-                "shuffle before the split loses examples, even after random.seed(), unless it uses a "
-                "generator such as random.Random(epoch)"
-            )
 
     def read_rest(self, epoch: Epoch) -> Iterator[Any]:
         """Returns all batches except the first of this worker, for a loop that turns out not to train."""

@@ -10,25 +10,35 @@ import contextlib
 import functools
 import itertools
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
-from ..._errors import warn
+from ..._errors import note, warn
 from ..._runtime import _agreement, _fingerprint
 from ..._runtime._fingerprint import Fingerprint
-from ..._runtime._launcher import rank, seed, world_size
-from ..._state import _random, _tree
+from ..._runtime._launcher import rank, world_size
 from ..._state._files import write_atomically
 from ..._strategies import Average, Strategy
 from ..._strategies.board import Board
 from ..._windlass import RolledBack, RunEnded
+from .. import _compat
 from .._exchange import _group
+from ._stream_random import StreamRandom
+
+_Test = Callable[[list[Fingerprint]], bool]
 
 # How long a worker waits for the first batches of the others, in the modes where it otherwise would not.
 _WAIT_SECONDS = 30
 _HINT = (
-    "shuffle and augment with a generator such as random.Random(epoch), since workers that shuffle "
-    "differently before a split lose examples; if the script splits the stream, then pass partition=False"
+    "if the script splits the stream, pass partition=False; otherwise sort its files, and seed its shuffles"
+)
+_SAME_NUMBERS_NOTE = (
+    "the workers' streams draw the same random numbers, so that they agree on a shuffle before the split; "
+    "for numbers that differ, use a generator whose seed includes windlass.rank()"
+)
+_OWN_NUMBERS_NOTE = (
+    "the stream does not seem to be split, so each worker reads it with its own random numbers; a shuffle "
+    "before a split would need a generator such as random.Random(epoch)"
 )
 # The number of later batches whose fingerprints a worker keeps posted.
 _SAMPLES_MAX = 32
@@ -41,8 +51,8 @@ _numbers = itertools.count()
 class Stream:
     """An iterable that is read once per epoch."""
 
-    def __init__(self) -> None:
-        self._number = next(_numbers)
+    def __init__(self, iterable: Any) -> None:
+        self._iterable, self._number = iterable, next(_numbers)
         # Whether all workers read the same batches, once that is known.
         self._is_common: bool | None = None
         # The key and the fingerprint of the first batch that this worker has posted.
@@ -56,12 +66,40 @@ class Stream:
         self, read: Callable[[], Iterator[Any]], strategy: Strategy | None, epoch: int
     ) -> Iterator[Any]:
         """Yields this worker's batches of an epoch."""
+        numbers = StreamRandom(self._iterable, self._number, strategy, epoch)
+        return self._select(_read_groups(read, numbers, world_size()), strategy, epoch)
+
+    def all_batches(self, read: Callable[[], Iterator[Any]], strategy: Strategy, epoch: int) -> Iterator[Any]:
+        """Returns every batch of an epoch, for `partition=False`.
+
+        A stream that is shuffled and then split needs the same random numbers on all workers, whereas one
+        that samples needs different ones. It is of the second kind if the same numbers give the same batch.
+        """
         if isinstance(strategy, Average):
-            state = strategy.broadcast(_random.capture, "starting an epoch")
-        else:
-            with _random.seeded(seed(), epoch):
-                state = _random.capture_all()
-        return self._select(_read_groups(read, state), strategy, epoch)
+            known = strategy.peers.gather(self._is_common, "comparing streams").values()
+            self._is_common = next((is_common for is_common in known if is_common is not None), None)
+        if self._is_common:
+            return read()
+        numbers = StreamRandom(self._iterable, self._number, strategy, epoch)
+        with numbers.in_use():
+            rest = read()
+            first = list(itertools.islice(rest, 1))
+        if self._is_common is None:
+            self._is_common = self._compare(_fingerprint.of_batch(first), strategy, epoch, _share_a_column)
+        is_random = numbers.has_drawn() or getattr(self._iterable, "num_workers", 0) > 0
+        if self._is_common is False:
+            if is_random:
+                note(_SAME_NUMBERS_NOTE)
+            groups = itertools.chain([first], _read_groups(lambda: rest, numbers, 1))
+            return itertools.chain.from_iterable(groups)
+        if not is_random:
+            # A resumed run takes this path in a later epoch, so every epoch must, to draw the same numbers.
+            self._is_common = None
+            return itertools.chain(first, rest)
+        note(_OWN_NUMBERS_NOTE)
+        self._is_common = True
+        _compat.stop_persistent_workers(self._iterable)
+        return read()
 
     def _select(self, groups: Iterator[list[Any]], strategy: Strategy | None, epoch: int) -> Iterator[Any]:
         checksum = 0
@@ -90,18 +128,23 @@ class Stream:
                 "all workers read the same stream, and gives each every n-th batch",
                 hint=_HINT,
             )
-        if isinstance(strategy, Average):
-            found = strategy.peers.gather((own, self._is_common), "comparing streams").values()
-            firsts, earlier = zip(*found, strict=True)
-            self._is_common = False not in earlier and self._begin_alike(list(firsts))
-        elif self._is_common is None:
-            self._is_common = self._compare_without_collectives(own, strategy, epoch)
+        self._is_common = self._compare(own, strategy, epoch, self._begin_alike)
         if self._is_common is False:
             warn(
                 "the workers read different streams of batches, so each trains on all of its own, and any "
                 "examples that they have in common count once for each worker",
                 hint=_HINT,
             )
+
+    def _compare(self, own: Fingerprint, strategy: Strategy, epoch: int, test: _Test) -> bool | None:
+        """Returns whether the workers' first batches pass the test, or None if that is not known yet."""
+        if isinstance(strategy, Average):
+            found = strategy.peers.gather((own, self._is_common), "comparing streams").values()
+            firsts, earlier = zip(*found, strict=True)
+            return False not in earlier and test(list(firsts))
+        if self._is_common is None:
+            return self._compare_without_collectives(own, strategy, epoch, test)
+        return self._is_common
 
     def _begin_alike(self, batches: list[Fingerprint]) -> bool:
         self._is_identical = all(batch == batches[0] for batch in batches)
@@ -138,7 +181,9 @@ class Stream:
                 write_atomically(file, json.dumps({"is_common": is_common}).encode())
         return is_common
 
-    def _compare_without_collectives(self, own: Fingerprint, strategy: Strategy, epoch: int) -> bool | None:
+    def _compare_without_collectives(
+        self, own: Fingerprint, strategy: Strategy, epoch: int, test: _Test
+    ) -> bool | None:
         link, board = strategy.launcher, Board(strategy.connection)
         if saved := list(link.directory.glob(f"worker-*.stream-{self._number}.json")):
             return all(json.loads(file.read_text())["is_common"] for file in saved)
@@ -150,7 +195,7 @@ class Stream:
         )
         texts = board.exchange(key, json.dumps(own).encode(), _WAIT_SECONDS if waits else 0)
         posted = [json.loads(text) for text in texts]
-        return None if len(posted) < 2 else self._save(strategy, self._begin_alike(posted))
+        return None if len(posted) < 2 else self._save(strategy, test(posted))
 
 
 def _are_alike(batches: list[Fingerprint]) -> bool:
@@ -158,20 +203,24 @@ def _are_alike(batches: list[Fingerprint]) -> bool:
     return all(_fingerprint.are_equal(batches[0], other) for other in batches[1:])
 
 
-def _read_groups(read: Callable[[], Iterator[Any]], state: dict[str, Any]) -> Iterator[list[Any]]:
-    """Yields a batch for each worker at a time, with the iterable's draws kept apart from the model's."""
-    initial, iterator = _tree.dumps(state), None
+def _share_a_column(batches: list[Fingerprint]) -> bool:
+    """Whether the batches seem to hold the same draws, perhaps next to something that depends on the rank."""
+    columns = (column for column in zip(*batches, strict=False) if len(set(column[0])) > 1)
+    return _are_alike(batches) or any(column.count(column[0]) == len(column) for column in columns)
+
+
+def _read_groups(
+    read: Callable[[], Iterator[Any]], numbers: StreamRandom, size: int
+) -> Generator[list[Any], None, None]:
+    """Yields `size` batches at a time. The last group is shorter, and may be empty."""
+    iterator = None
     try:
         while True:
-            with _random.preserved():
-                _random.restore_all(state)
+            with numbers.in_use():
                 iterator = read() if iterator is None else iterator
-                group = list(itertools.islice(iterator, world_size()))
-                state = _random.capture_all()
+                group = list(itertools.islice(iterator, size))
             yield group
-            if len(group) < world_size():
+            if len(group) < size:
                 return
     finally:
-        # If the model has drawn nothing, the next epoch would otherwise repeat this order.
-        if _tree.dumps(_random.capture_all()) == initial:
-            _random.restore(state)
+        numbers.finish()
