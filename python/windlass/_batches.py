@@ -7,8 +7,9 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from ._errors import refused, warn
-from ._runtime._launcher import world_size
-from ._state import _random
+from ._runtime import _fingerprint
+from ._runtime._launcher import rank, world_size
+from ._state import _own_generators, _random
 from ._state._progress import Cursor, Place
 from ._strategies import Strategy
 
@@ -51,15 +52,24 @@ class StreamEpoch(Epoch):
         cursor: Cursor,
         iterate: Callable[[], Iterable[Any]],
         count_examples: Callable[[Any], int],
+        source: Any = None,
     ) -> None:
+        """`source` is the object that `iterate` reads, if it may have random number generators."""
         self._strategy, self._count_examples = strategy, count_examples
         # The offset counts the batches of all workers.
         self.completed = self._delivered = cursor.offset // world_size()
         if cursor.details is not None:
             # In the checkpoints of released Keras runs, the details are only the generators.
             _random.restore(cursor.details.get("random", cursor.details))
-        cursor.details = {"random": _random.capture()} if strategy.averages else None
+        saved, worker = cursor.details or {}, (rank(), world_size())
+        saved = saved if saved.get("worker") == worker else {}
+        cursor.details = {"random": _random.capture(), "worker": worker} if strategy.averages else None
+        is_repeatable = strategy.averages and source is not None and not _random.has_secrets()
+        if is_repeatable:
+            cursor.details["generators"] = _rewind_generators(source, saved.get("generators", []))
         self._batches = iter(iterate())
+        if is_repeatable:
+            self._batches = _checking_first(self._batches, saved.get("first"), cursor.details)
         self._filler: Any = _END
         for self._filler in itertools.islice(self._batches, self._delivered):  # noqa: B020
             pass
@@ -81,6 +91,30 @@ class StreamEpoch(Epoch):
 
     def _gather_sizes(self, examples: int) -> list[int]:
         return self._strategy.gather_numbers(examples, "loading a batch")
+
+
+def _rewind_generators(source: Any, saved: list[tuple[str, Any]]) -> list[tuple[str, Any]]:
+    """Restores a stream's own generators to the start of the epoch, and returns their types and states."""
+    generators = _own_generators.reachable(source, through_containers=True)
+    kinds = [str(type(generator)) for generator in generators]
+    if kinds == [kind for kind, _ in saved]:
+        for generator, (_, state) in zip(generators, saved, strict=True):
+            _own_generators.set_state(generator, state)
+    return list(zip(kinds, map(_own_generators.state_of, generators), strict=True))
+
+
+def _checking_first(batches: Iterator[Any], expected: int | None, details: dict[str, Any]) -> Iterator[Any]:
+    """Yields the batches. Records the checksum of the first, and warns if a restart has changed it."""
+    for batch in batches:
+        if "first" not in details:
+            details["first"] = _fingerprint.checksum(0, batch)
+            if expected not in (None, details["first"]):
+                warn(
+                    "the stream begins with another batch than before the restart, so the rest of this "
+                    "epoch may repeat some examples and miss others",
+                    hint="derive its order from the number of the epoch, and turn off persistent_workers",
+                )
+        yield batch
 
 
 def deliver(strategy: Strategy, open_epoch: Callable[[Cursor], Epoch]) -> Generator[Batch, None, None]:

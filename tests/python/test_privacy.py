@@ -199,27 +199,28 @@ def test_simulated_clients_draw_their_own_numbers_on_any_number_of_workers(works
 
 
 SHARED_GENERATORS = """
-import random, types, numpy as np, torch, windlass
+import functools, random, types, numpy as np, torch, windlass
 modern, python, other = np.random.default_rng(0), random.Random(0), torch.Generator().manual_seed(0)
 mechanism = types.SimpleNamespace(legacy=np.random.RandomState(0))
 def draw():
     from_numpy = modern.random(), modern.spawn(1)[0].random(), mechanism.legacy.rand()
     return *from_numpy, python.random(), torch.rand((), generator=other).item()
+order = functools.cache(lambda: modern.permutation(100).tolist())
 def fit(parameters, config):
+    assert order() == np.random.default_rng(0).permutation(100).tolist()
     parameters[0][config["round"], config["client"]] = draw()
     return parameters, 1, {}
-windlass.train_clients(fit, [np.zeros((2, 4, 5), np.float32)], clients=4, rounds=2)
-assert modern.random() == np.random.default_rng(0).random()
+windlass.train_clients(fit, [np.zeros((3, 4, 5), np.float32)], clients=4, rounds=3)
 """
 
 
 @requires("torch")
-def test_simulated_clients_draw_their_own_numbers_from_the_scripts_generators(workspace):
-    for workers in 1, 2:
-        done = workspace.train(SHARED_GENERATORS, f"--mode fedavg --workers {workers}", run=f"run{workers}")
-        assert "reseeded for each client" in done.stderr and "warning" not in done.stderr
-    first, second = (workspace.model(f"run{workers}")["parameter0"] for workers in (1, 2))
-    assert len(np.unique(first)) == 40 and np.array_equal(first, second)
+def test_clients_share_only_the_first_draws_from_the_scripts_generators(workspace):
+    done = workspace.train(SHARED_GENERATORS, "--mode fedavg --workers 2")
+    assert all(
+        f"clients use a `{library}` generator" in done.stderr for library in ("numpy", "random", "torch")
+    )
+    assert len(np.unique(workspace.model()["parameter0"])) == (3 * 4 - 1) * 5
 
 
 OWN_GENERATOR = """

@@ -93,6 +93,31 @@ def test_without_partitioning_a_split_loses_nothing_and_samples_differ(workspace
     assert all(len(epoch) == 16 and len(set(epoch)) > 8 for epoch in epochs[12:])
 
 
+KILLED = """
+import os, signal
+seeded, log = random.Random(3), open(f"ids-{rank}", "a", buffering=1)
+def record(module, inputs):
+    print(len(seen), *inputs[0].square().round().int().flatten().tolist(), file=log)
+    if rank and len(seen) == 2 and len(seen[1]) == 16 and not os.path.exists("killed"):
+        open("killed", "w").close()
+        os.kill(os.getpid(), signal.SIGKILL)
+torch.nn.modules.module.register_module_forward_pre_hook(record)
+"""
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("generator", "setup"), [("seeded", ""), ("random", PROCESSES)], ids=["own", "processes"]
+)
+def test_a_resumed_epoch_repeats_its_order_or_warns(workspace, generator, setup):
+    stream = f"Stream(lambda: ({{'id': i}} for i in {generator}.sample(range(48), 48)))"
+    epochs, errors = train(workspace, stream, "--checkpoint-every 4steps", GENERATORS + KILLED + setup)
+    assert ("begins with another batch" in errors) == bool(setup)
+    lines = "".join(path.read_text() for path in workspace.path.glob("ids-*")).splitlines()
+    before = {int(number) for line in lines if line.startswith("2 ") for number in line.split()[1:]}
+    assert len(epochs[-1]) < 48 and (setup or before | set(epochs[-1]) == set(ALL))
+
+
 def test_a_stream_draws_new_numbers_in_each_epoch_although_the_model_draws_too(workspace):
     setup = "torch.nn.modules.module.register_module_forward_hook(lambda *call: call[2] * torch.rand(()))"
     draws = "np.random.randint(10**6, size=48)", "torch.randint(10**6, [48])"

@@ -130,7 +130,7 @@ def _differences(link: Launcher, own: dict[str, Any], first: dict[str, Any]) -> 
     for library in sorted({ours for ours, _ in pairs("draws")}):
         problem = (
             f"clients use a `{library}` generator that has the same state on several workers, so they draw "
-            "the same numbers, unless each of them seeds it again"
+            "the same numbers, at least in each worker's first call, unless they seed it again"
         )
         found.append((problem, "create it in the client's function, with the seed np.random.randint(2**31)"))
     if any(ours != theirs for ours, theirs in pairs("frozen")):

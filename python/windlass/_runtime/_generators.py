@@ -1,9 +1,10 @@
 """Looks after the generators that outlive the calls of a simulated client's function.
 
 Each worker has its own copy of such a generator, so clients on different workers would get the same numbers.
-Those of Keras's layers, and those that the function reaches through variables and attributes, are therefore
-reseeded for each call. One in a list or a dict may belong to some of the clients, which may depend on its
-exact sequence, for example to derive masks that cancel. It only gets a warning if it repeats its numbers.
+Those of Keras's layers are therefore reseeded for each call. So are those that the function reaches through
+variables and attributes, after the first call that uses them: that call may partition the data and cache the
+result. A generator in a list or a dict may belong to clients that depend on its exact sequence, for example
+to derive masks that cancel. Numbers that still repeat get a warning.
 """
 
 import contextlib
@@ -15,7 +16,6 @@ from typing import Any
 
 import numpy as np
 
-from .._errors import note
 from .._state import _random
 from .._state._own_generators import (
     among,
@@ -34,9 +34,10 @@ class Generators:
 
     def __init__(self, functions: Sequence[Any]) -> None:
         self._functions = functions
-        # The generators that every client uses, and all others.
+        self._all: list[Any] = []
+        # The generators that every client can use, and those of them that one has used.
         self._shared: list[Any] = []
-        self._others: list[Any] = []
+        self._reseeded: list[Any] = []
         # Each `SeedGenerator` with the seed that it had when it was found.
         self._keras: dict[Any, int] = {}
 
@@ -51,7 +52,7 @@ class Generators:
         self._shared = among(named + sequences)
         # The garbage collector does not track PyTorch's generators, only the objects that refer to them.
         heap = gc.get_referents(*gc.get_objects())
-        self._others = [own for own in among(heap) if own not in self._shared]
+        self._all = among([*heap, *self._shared])
         if (kind := getattr(sys.modules.get("keras.random"), "SeedGenerator", None)) is not None:
             for generator in {value for value in heap if type(value) is kind} - self._keras.keys():
                 # One that was created during tracing cannot be read. Each backend has its own error.
@@ -67,26 +68,22 @@ class Generators:
 
     @contextlib.contextmanager
     def reseeded(self, *numbers: int) -> Iterator[None]:
-        """Within the block, each shared generator's draws follow from its state and these numbers."""
-        states = [seeded_state(own, digest((_state(own), numbers))) for own in self._shared]
-        with in_states(self._shared, states):
-            before = list(map(_state, self._shared))
+        """Within the block, a used shared generator's draws follow from its state and these numbers."""
+        unused = [(own, _state(own)) for own in self._shared if own not in self._reseeded]
+        states = [seeded_state(own, digest((_state(own), numbers))) for own in self._reseeded]
+        with in_states(self._reseeded, states):
             yield
-            if before != list(map(_state, self._shared)):
-                note(
-                    "the clients share a generator of the script, so it is reseeded for each client and "
-                    "round; draw anything that they must have in common before training"
-                )
+        self._reseeded += [own for own, state in unused if _state(own) != state]
 
     @contextlib.contextmanager
     def recording_draws(self) -> Iterator[None]:
         """Records the first state of each generator that the block draws from, to compare between workers."""
         before, keys = (
-            [(_state(generator), _torch_seed(generator)) for generator in self._others],
+            [(_state(generator), _torch_seed(generator)) for generator in self._all],
             _jax_keys(),
         )
         yield
-        for generator, (state, seed) in zip(self._others, before, strict=True):
+        for generator, (state, seed) in zip(self._all, before, strict=True):
             if _state(generator) != state and _torch_seed(generator) == seed:
                 _agreement.record("draws", state, type(generator).__module__.partition(".")[0])
         # A script advances a key by replacing it.

@@ -112,7 +112,8 @@ def state_of(generator: Any) -> Any:
     return generator.get_state().numpy()
 
 
-def _set_state(generator: Any, state: Any) -> None:
+def set_state(generator: Any, state: Any) -> None:
+    """Puts a generator back into a state from `state_of`."""
     if isinstance(generator, random.Random):
         generator.setstate(state)
     elif isinstance(generator, np.random.Generator):
@@ -144,10 +145,10 @@ def in_states(generators: Sequence[Any], states: list[Any]) -> Iterator[None]:
     """Within the block, the generators draw from `states`, which is updated, and not from their own."""
     own = list(map(state_of, generators))
     for generator, state in zip(generators, states, strict=True):
-        _set_state(generator, state)
+        set_state(generator, state)
     try:
         yield
     finally:
         states[:] = map(state_of, generators)
         for generator, state in zip(generators, own, strict=True):
-            _set_state(generator, state)
+            set_state(generator, state)

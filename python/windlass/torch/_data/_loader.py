@@ -149,7 +149,11 @@ class PartitionedLoader:
             cursor.offset = 0
         if self._batching is None or self._fetcher is None:
             return StreamEpoch(
-                training.strategy, cursor, lambda: self._own_stream(training, cursor.epoch), self._examples_in
+                training.strategy,
+                cursor,
+                lambda: self._own_stream(training, cursor.epoch),
+                self._examples_in,
+                self.original,
             )
         if cursor.is_resumed and cursor.offset and training.strategy.averages and self.original.num_workers:
             note(

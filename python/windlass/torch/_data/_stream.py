@@ -33,8 +33,8 @@ _HINT = (
     "if the script splits the stream, pass partition=False; otherwise sort its files, and seed its shuffles"
 )
 _SAME_NUMBERS_NOTE = (
-    "the workers' streams draw the same random numbers, so that they agree on a shuffle before the split; "
-    "for numbers that differ, use a generator whose seed includes windlass.rank()"
+    "the workers' streams draw the same random numbers, so a shuffle before the split agrees unless they "
+    "have drawn different amounts; for noise after the split, seed a generator with windlass.rank()"
 )
 _OWN_NUMBERS_NOTE = (
     "the stream does not seem to be split, so each worker reads it with its own random numbers; a shuffle "
@@ -67,7 +67,7 @@ class Stream:
     ) -> Iterator[Any]:
         """Yields this worker's batches of an epoch."""
         numbers = StreamRandom(self._iterable, self._number, strategy, epoch)
-        return self._select(_read_groups(read, numbers, world_size()), strategy, epoch)
+        return self._select(read, numbers, strategy, epoch)
 
     def all_batches(self, read: Callable[[], Iterator[Any]], strategy: Strategy, epoch: int) -> Iterator[Any]:
         """Returns every batch of an epoch, for `partition=False`.
@@ -86,7 +86,7 @@ class Stream:
             first = list(itertools.islice(rest, 1))
         if self._is_common is None:
             self._is_common = self._compare(_fingerprint.of_batch(first), strategy, epoch, _share_a_column)
-        is_random = numbers.has_drawn() or getattr(self._iterable, "num_workers", 0) > 0
+        is_random = self._is_random(numbers)
         if self._is_common is False:
             if is_random:
                 note(_SAME_NUMBERS_NOTE)
@@ -101,9 +101,15 @@ class Stream:
         _compat.stop_persistent_workers(self._iterable)
         return read()
 
-    def _select(self, groups: Iterator[list[Any]], strategy: Strategy | None, epoch: int) -> Iterator[Any]:
+    def _is_random(self, numbers: StreamRandom) -> bool:
+        """The draws in a DataLoader's processes cannot be seen."""
+        return getattr(self._iterable, "num_workers", 0) > 0 or numbers.has_drawn()
+
+    def _select(
+        self, read: Callable[[], Iterator[Any]], numbers: StreamRandom, strategy: Strategy | None, epoch: int
+    ) -> Iterator[Any]:
         checksum = 0
-        with contextlib.closing(groups):  # type: ignore[type-var]
+        with contextlib.closing(_read_groups(read, numbers, world_size())) as groups:
             for position, group in enumerate(groups):
                 # The other processes of a torchrun job could not learn the result.
                 if strategy is not None and not _group.has_peers():
@@ -118,6 +124,8 @@ class Stream:
                         if len(group) < world_size() or position in _CHECKSUM_POSITIONS:
                             _agreement.record("streams", f"{self._number}:{position}", checksum)
                             _agreement.compare(strategy.launcher)
+                if position == 0 and self._is_common is False and self._is_random(numbers):
+                    note(_SAME_NUMBERS_NOTE)
                 yield from group if self._is_common is False else group[rank() : rank() + 1]
 
     def _compare_first(self, batches: list[Any], strategy: Strategy, epoch: int) -> None:
@@ -178,7 +186,9 @@ class Stream:
         file = strategy.launcher.directory / f"worker-{rank()}.stream-{self._number}.json"
         if not isinstance(strategy, Average):
             with contextlib.suppress(OSError):
-                write_atomically(file, json.dumps({"is_common": is_common}).encode())
+                write_atomically(
+                    file, json.dumps({"is_common": is_common, "is_identical": self._is_identical}).encode()
+                )
         return is_common
 
     def _compare_without_collectives(
@@ -186,7 +196,9 @@ class Stream:
     ) -> bool | None:
         link, board = strategy.launcher, Board(strategy.connection)
         if saved := list(link.directory.glob(f"worker-*.stream-{self._number}.json")):
-            return all(json.loads(file.read_text())["is_common"] for file in saved)
+            results = [json.loads(file.read_text()) for file in saved]
+            self._is_identical = all(result.get("is_identical") for result in results)
+            return all(result["is_common"] for result in results)
         # A worker that has not been selected for a round has not begun to read.
         waits = self._posted is None and (link.mode != "fedavg" or link.is_lockstep)
         key, own = self._posted = self._posted or (
