@@ -15,7 +15,7 @@ use crate::coordinator::has_begun;
 pub use crate::coordinator::study_link::{StudyLink, StudyReport};
 use crate::run::coordinator_server::{CoordinatorOptions, coordinate};
 use crate::run::local_shards::LocalShards;
-pub use crate::run::pooled_scale::{pool_sites, precision_warning};
+pub use crate::run::pooled_scale::pool_sites;
 use crate::runtime::SILENCE_MAX;
 
 /// Starts or resumes the study in `directory`, and serves until training has ended. Dropping the future is like a

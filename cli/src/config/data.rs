@@ -9,7 +9,6 @@ use windlass_common::plan::{
     EVALUATE_AT_ENDS, EVALUATE_NEVER, Fedavg, Goal, KEEP_ALL, Mode, Model, OWN_MODEL, Partition, Plan, Scale,
     Schema,
 };
-use windlass_ps::study::precision_warning;
 use windlass_worker::data::{self, Dataset, Scaling};
 use windlass_worker::models::by_name;
 
@@ -84,7 +83,7 @@ impl RunConfig {
         if scorer.is_some() {
             self.lengthen_short_run(&mut plan);
             self.note_pixel_scaling(&plan);
-            if let Some(warning) = precision_warning(&plan.data.schema).filter(|_| !self.has_sample) {
+            if let Some(warning) = plan.data.schema.precision_warning().filter(|_| !self.has_sample) {
                 remark_once(&format!("warning: {warning}"));
             }
         }

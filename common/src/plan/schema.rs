@@ -100,6 +100,32 @@ impl Plan {
 }
 
 impl Schema {
+    /// Warns of features whose differences float32 cannot hold, such as nearby dates. The saved model suffers too, because its
+    /// first layer has to subtract their means.
+    pub fn precision_warning(&self) -> Option<String> {
+        /// A standard deviation should span this many floats.
+        const FLOATS_MIN: f32 = 100.0;
+        let scale = self.scale.as_ref()?;
+        let is_imprecise = |input: &usize| {
+            let (spacing, deviation) = (scale.means[*input].abs() * f32::EPSILON, scale.deviations[*input]);
+            // A feature may look constant only because distinct integers were rounded to the same float.
+            if deviation > 0.0 { deviation < FLOATS_MIN * spacing } else { spacing >= 2.0 }
+        };
+        let (columns, mut inputs) = (self.input_columns(), (0..scale.means.len()).filter(is_imprecise));
+        let first = inputs.next()?;
+        let name =
+            columns.get(first).map_or_else(|| format!("number {}", first + 1), |name| format!("{name:?}"));
+        let others = match inputs.count() {
+            0 => String::new(),
+            count => format!(", and the same holds for {count} more"),
+        };
+        Some(format!(
+            "the feature {name} stays so close to {} that float32 rounds its differences, which can make the model less \
+             accurate{others}\nhint: subtract a constant from such a column, or drop it",
+            scale.means[first]
+        ))
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         *self == Self::default()
     }

@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use windlass_common::exit::Exit;
 use windlass_common::ids::WorkerId;
-use windlass_common::plan::{Mode, Plan, Schema};
+use windlass_common::plan::{Mode, Plan};
 use windlass_common::wire::{Body, Envelope, HEADER_BYTES_MAX, Header, Moments, Reject, Site};
 use windlass_process::{Failure, OrExit};
 use windlass_ps_core::coordinator::{StudySize, waiting_for_sites};
@@ -63,7 +63,7 @@ pub(crate) async fn pooled(
         }
     }
     Moments::pooled(owners.found.into_values()).standardize(&mut plan.data.schema);
-    precision_warning(&plan.data.schema).inspect(|warning| tracing::warn!("{warning}"));
+    plan.data.schema.precision_warning().inspect(|warning| tracing::warn!("{warning}"));
     owners.guests.close("the plan is complete");
     Ok(plan)
 }
@@ -115,31 +115,6 @@ pub async fn pool_sites<T>(
     };
     owners.guests.close("the plan is complete");
     completed
-}
-
-/// Warns of features whose differences float32 cannot hold, such as nearby dates. The saved model suffers too, because its
-/// first layer has to subtract their means.
-pub fn precision_warning(schema: &Schema) -> Option<String> {
-    /// A standard deviation should span this many floats.
-    const FLOATS_MIN: f32 = 100.0;
-    let scale = schema.scale.as_ref()?;
-    let is_imprecise = |input: &usize| {
-        let (spacing, deviation) = (scale.means[*input].abs() * f32::EPSILON, scale.deviations[*input]);
-        // A feature may look constant only because distinct integers were rounded to the same float.
-        if deviation > 0.0 { deviation < FLOATS_MIN * spacing } else { spacing >= 2.0 }
-    };
-    let (columns, mut inputs) = (schema.input_columns(), (0..scale.means.len()).filter(is_imprecise));
-    let first = inputs.next()?;
-    let name = columns.get(first).map_or_else(|| format!("number {}", first + 1), |name| format!("{name:?}"));
-    let others = match inputs.count() {
-        0 => String::new(),
-        count => format!(", and the same holds for {count} more"),
-    };
-    Some(format!(
-        "the feature {name} stays so close to {} that float32 rounds its differences, which can make the model less \
-         accurate{others}\nhint: subtract a constant from such a column, or drop it",
-        scale.means[first]
-    ))
 }
 
 /// Warns of features that vary so much more at one site that scaling would flatten them at the others.

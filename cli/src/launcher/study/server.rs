@@ -14,7 +14,7 @@ use windlass_common::codec::Codec;
 use windlass_common::exit::Exit;
 use windlass_common::plan::{KEEP_ALL, Mode, Plan, UpdateRule};
 use windlass_common::wire::{Moments, Status};
-use windlass_ps::study::{GlobalModel, StudyLink, StudyReport, pool_sites, precision_warning, serve_study};
+use windlass_ps::study::{GlobalModel, StudyLink, StudyReport, pool_sites, serve_study};
 use windlass_study::{FinalModel, Gate, GateOptions, StudyDirectory, check_address};
 use windlass_transport::tunnel::WebCertificate;
 use windlass_transport::{CongestionControl, Identity, Limits};
@@ -223,7 +223,7 @@ impl Server {
         let complete = async |moments: Vec<Moments>| {
             let sites = moments.len();
             Moments::pooled(moments).standardize(&mut plan.data.schema);
-            precision_warning(&plan.data.schema).inspect(|warning| remark(&format!("warning: {warning}")));
+            plan.data.schema.precision_warning().inspect(|warning| remark(&format!("warning: {warning}")));
             self.adopt(plan).map(|()| Some(sites))
         };
         pool_sites(self.gate.training(), &draft, self.gate.sites(), remark, complete).await
