@@ -37,8 +37,8 @@ impl AsMut<[f32]> for LentMut {
     }
 }
 
-/// An array that Python does not write until the servers have received it. They have then also acknowledged its
-/// packets, or else discard any that QUIC sends again.
+/// An array in which Python writes no part that is being sent, until the servers have received it. They have then also
+/// acknowledged its packets, or else discard any that QUIC sends again.
 pub(crate) struct LentBytes(Lent);
 
 impl LentBytes {

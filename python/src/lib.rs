@@ -345,14 +345,14 @@ impl Client {
         examples: u32,
         lr: f32,
     ) -> PyResult<()> {
-        let gradient = gradient.as_slice()?;
+        let gradient = Bytes::from_owner(LentBytes::new(&gradient)?);
         self.call(py, |joined| {
             if joined.overlapped.is_none() && joined.client.plan().training.overlap {
                 let work = joined.batch(examples, f32::NAN);
                 joined.overlapped = Some(OverlappedPush::begin(&mut joined.client, work, Some(lr))?);
             }
             if let Some(push) = &mut joined.overlapped {
-                push.send_from(variable, gradient);
+                push.send_shared_from(variable, &gradient);
             }
             Ok(())
         })
@@ -382,7 +382,8 @@ impl Client {
         self.call(py, |joined| {
             let (overlapped, own) = (joined.overlapped.take(), joined.batch(examples, loss));
             joined.push(examples, (&self.pace, in_background), |client| {
-                if let (Some(push), [gradient]) = (overlapped, &pieces[..]) {
+                if let (Some(mut push), [gradient]) = (overlapped, &pieces[..]) {
+                    push.send_shared_from(0, &lent[0]);
                     return push.end(client, gradient, values).map(step);
                 }
                 let work = of_client.map_or(own, |id| Work { client: ClientId(id), examples, ..own });

@@ -344,7 +344,7 @@ impl Passes for Passing<'_> {
         // A run that has diverged ends without this push.
         if self.is_in_parts && loss.is_finite() {
             let work = self.client.batch(self.examples, loss);
-            match self.client.push_pull_in_parts(work) {
+            match self.client.push_pull_in_parts(work, true) {
                 Ok((tell, coming)) => {
                     self.pushing = Some(Pushing { tell, coming, from: self.values.len() });
                 }

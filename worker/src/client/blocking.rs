@@ -48,7 +48,7 @@ use super::{Client, Describe, JoinOptions, PushResult, Work};
 pub struct BlockingClient {
     plan: Plan,
     worker: WorkerId,
-    values: usize,
+    pub(super) values: usize,
     place: Place,
     /// A buffer for what is computed while an exchange goes on behind the computation.
     spare: Option<Gradient>,
@@ -494,6 +494,7 @@ impl BlockingClient {
     pub(crate) fn push_pull_in_parts(
         &mut self,
         work: Work,
+        needs_buffer: bool,
     ) -> Result<(UnboundedSender<GradientChunk>, StreamedValues), ClientError> {
         let ((tell, made), (arrivals, coming)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
         self.behind(|mut inner| async move {
@@ -502,7 +503,7 @@ impl BlockingClient {
             let result = inner.interrupted.or(exchange).await;
             let client = &mut inner.client;
             let result = result.map(|next| (next, client.taken));
-            let (gradient, clients) = (client.gradient(), client.clients().to_vec());
+            let (gradient, clients) = (needs_buffer.then(|| client.gradient()), client.clients().to_vec());
             let (assigned, encoding, hold) =
                 (client.assigned(), client.times.encoding - encoded, client.times.hold);
             // Whoever has given its gradient up meanwhile asks for something else next.
@@ -572,7 +573,7 @@ impl BlockingClient {
 
     /// Takes in how an exchange in parts ended.
     pub(crate) fn done(&mut self, done: Done) -> Result<Next, ClientError> {
-        self.spare = Some(done.gradient);
+        self.spare = done.gradient;
         (self.clients, self.assigned) = (done.clients, done.assigned);
         done.result.map(|(next, _)| next)
     }

@@ -1,12 +1,16 @@
 //! Pushes a gradient while another library is still computing it.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytemuck::cast_slice;
+use bytes::Bytes;
 use tokio::sync::mpsc::UnboundedSender;
+use windlass_common::codec::Codec;
 use windlass_common::ids::Step;
 use windlass_common::wire::RowGradients;
-use windlass_transport::Pool;
+use windlass_transport::{Pool, bytes_of};
 use windlass_worker_core::Work;
 
 use super::blocking::BlockingClient;
@@ -22,6 +26,7 @@ pub struct OverlappedPush {
     tell: UnboundedSender<GradientChunk>,
     coming: StreamedValues,
     pool: Pool,
+    codec: Codec,
     /// Where the variables begin that have not left yet; empty if the codec needs the whole gradient.
     starts: Vec<usize>,
     /// The gradient has left from here on.
@@ -40,14 +45,15 @@ impl OverlappedPush {
     pub fn begin(client: &mut BlockingClient, work: Work, rate: Option<f32>) -> Result<Self, ClientError> {
         let inner = client.client()?;
         inner.set_rate(rate);
-        let starts = match inner.plan().codecs.push.is_elementwise() {
+        let codec = inner.plan().codecs.push;
+        let starts = match codec.is_elementwise() {
             true => inner.layout.ranges().map(|variable| variable.start).collect(),
             false => Vec::new(),
         };
         let (step, from, pool) = (inner.step(), inner.layout.total() as usize, inner.pool.clone());
         let rows = Arc::clone(&inner.attached_rows);
-        let (tell, coming) = client.push_pull_in_parts(work)?;
-        Ok(Self { tell, coming, pool, starts, from, step, work: (work, rate), rows })
+        let (tell, coming) = client.push_pull_in_parts(work, !codec.is_elementwise())?;
+        Ok(Self { tell, coming, pool, codec, starts, from, step, work: (work, rate), rows })
     }
 
     /// Sends what has not left yet of the gradient, from this variable on. It must not change there any more.
@@ -55,13 +61,33 @@ impl OverlappedPush {
     /// # Panics
     /// If the gradient is shorter than the model.
     pub fn send_from(&mut self, variable: usize, gradient: &[f32]) {
-        let Some(&from) = self.starts.get(variable) else { return };
-        self.starts.truncate(variable);
-        let mut values = self.pool.take(self.from - from);
-        values.copy_from_slice(&gradient[from..self.from]);
-        self.from = from;
+        let Some(range) = self.take_unsent(variable) else { return };
+        let (from, mut values) = (range.start, self.pool.take(range.len()));
+        values.copy_from_slice(&gradient[range]);
         // If the client has stopped, the end of the exchange says why.
-        let _ = self.tell.send(GradientChunk::Part { from, values });
+        let _ = self.tell.send(match self.codec {
+            Codec::F32 => GradientChunk::Shared { from, bytes: bytes_of(Arc::new(values)) },
+            _ => GradientChunk::Part { from, values },
+        });
+    }
+
+    /// As [`send_from`](Self::send_from), for the bytes of the gradient. If pushes are f32, they are not copied.
+    ///
+    /// # Panics
+    /// If the gradient is shorter than the model, or is not aligned as floats are.
+    pub fn send_shared_from(&mut self, variable: usize, gradient: &Bytes) {
+        if self.codec != Codec::F32 {
+            return self.send_from(variable, cast_slice(gradient));
+        }
+        let Some(Range { start, end }) = self.take_unsent(variable) else { return };
+        let _ =
+            self.tell.send(GradientChunk::Shared { from: start, bytes: gradient.slice(start * 4..end * 4) });
+    }
+
+    fn take_unsent(&mut self, variable: usize) -> Option<Range<usize>> {
+        let from = *self.starts.get(variable)?;
+        self.starts.truncate(variable);
+        Some(from..std::mem::replace(&mut self.from, from))
     }
 
     /// Sends the rest, and fetches the values for the next step.
@@ -76,12 +102,15 @@ impl OverlappedPush {
     ) -> Result<Next, ClientError> {
         let waiting = Instant::now();
         client.timeline().catches_up(waiting);
-        let whole = client.gradient_of(&[gradient])?;
-        if values.len() != whole.len() {
-            return Err(ClientError::Length { expected: whole.len(), found: values.len() });
+        let expected = client.values;
+        if let Some(found) = [gradient.len(), values.len()].into_iter().find(|&len| len != expected) {
+            return Err(ClientError::Length { expected, found });
         }
         self.send_from(0, gradient);
-        let _ = self.tell.send(GradientChunk::Whole(whole));
+        let _ = self.tell.send(match self.codec.is_elementwise() {
+            true => GradientChunk::End,
+            false => GradientChunk::Whole(client.gradient_of(&[gradient])?),
+        });
         let (done, _) = self.coming.finish(values)?;
         let encoding = done.encoding;
         let next = client.done(done)?;

@@ -22,6 +22,7 @@ pub(crate) struct StreamedPush {
     codec: Codec,
     /// From here on it has been made.
     from: usize,
+    is_complete: bool,
     whole: Option<Gradient>,
     /// To each shard's stream, which takes the slices from the last to the first.
     queues: Vec<UnboundedSender<Bytes>>,
@@ -40,7 +41,7 @@ impl StreamedPush {
     ) -> (Self, Vec<UnboundedReceiver<Bytes>>) {
         let (queues, slices) = (0..shards).map(|_| unbounded_channel()).unzip();
         let encoded = vec![Vec::new(); shards];
-        (Self { made, codec, from: values, whole: None, queues, encoded }, slices)
+        (Self { made, codec, from: values, is_complete: false, whole: None, queues, encoded }, slices)
     }
 
     /// Takes in what is made until it is all. May be dropped at any time and called again.
@@ -52,12 +53,16 @@ impl StreamedPush {
         encoder: &Mutex<&mut Encoder>,
         cuts: &SliceMap,
     ) -> Result<(), ClientError> {
-        while self.whole.is_none() {
+        while !self.is_complete {
             match self.made.recv().await {
                 Some(GradientChunk::Part { from, values }) => {
                     self.take(from, values, &mut encoder.lock(), cuts)
                 }
-                Some(GradientChunk::Whole(gradient)) => self.whole = Some(gradient),
+                Some(GradientChunk::Shared { from, bytes }) => self.take_shared(from, &bytes, cuts),
+                Some(GradientChunk::End) => self.is_complete = true,
+                Some(GradientChunk::Whole(gradient)) => {
+                    (self.is_complete, self.whole) = (true, Some(gradient))
+                }
                 None => return Err(ClientError::Interrupted),
             }
         }
@@ -65,22 +70,30 @@ impl StreamedPush {
     }
 
     fn take(&mut self, from: usize, mut values: PooledFloats, encoder: &mut Encoder, cuts: &SliceMap) {
-        let until = std::mem::replace(&mut self.from, from);
-        // A stream that has broken takes nothing more, and the push is sent again over another.
         if self.codec == Codec::F32 {
-            let bytes = bytes_of(Arc::new(values));
-            for (slice, range) in cuts.within(from..until).rev() {
-                let bytes = bytes.slice((range.start - from) * 4..(range.end - from) * 4);
-                let _ = self.queues[slice.shard].send(bytes);
-            }
-            return;
+            self.take_shared(from, &bytes_of(Arc::new(values)), cuts);
+            // The whole gradient follows, so this copy can return to its pool as soon as it has been sent.
+            return self.encoded.iter_mut().for_each(Vec::clear);
         }
+        let until = std::mem::replace(&mut self.from, from);
         for (slice, range) in cuts.within(from..until).rev() {
             let values = &mut values[range.start - from..range.end - from];
             let encoded = Bytes::from_owner(Shared(encoder.encode_slice(slice.shard, slice.index, values)));
-            self.encoded[slice.shard].push(encoded.clone());
-            let _ = self.queues[slice.shard].send(encoded);
+            self.send(slice.shard, encoded);
         }
+    }
+
+    fn take_shared(&mut self, from: usize, bytes: &Bytes, cuts: &SliceMap) {
+        let until = std::mem::replace(&mut self.from, from);
+        for (slice, range) in cuts.within(from..until).rev() {
+            self.send(slice.shard, bytes.slice((range.start - from) * 4..(range.end - from) * 4));
+        }
+    }
+
+    fn send(&mut self, shard: usize, slice: Bytes) {
+        self.encoded[shard].push(slice.clone());
+        // If the stream has broken, the push is sent again over a new one.
+        let _ = self.queues[shard].send(slice);
     }
 
     /// The gradient as it may have to be sent again.
@@ -88,10 +101,9 @@ impl StreamedPush {
     /// # Panics
     /// If it is not complete.
     pub(crate) fn into_outgoing(self, gradients: &mut Gradients, cuts: &SliceMap) -> PushPayload {
-        let gradient = self.whole.expect("the gradient is complete");
         assert_eq!(self.from, 0, "every part of the gradient was told");
-        let gradient = gradients.lend(gradient);
-        if self.codec == Codec::F32 {
+        let whole = self.whole.map(|gradient| gradients.lend(gradient));
+        if let (Some(gradient), Codec::F32) = (whole, self.codec) {
             return PushPayload::as_it_is(gradient, cuts);
         }
         let in_order = |mut slices: Vec<Bytes>| {

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use windlass_common::codec::Patch;
 use windlass_common::ids::{ClientId, Step};
@@ -22,6 +23,10 @@ use super::values_encoding;
 pub(crate) enum GradientChunk {
     /// It is final from here to where the part before began, or to its end. Parts begin where variables do.
     Part { from: usize, values: PooledFloats },
+    /// The same for a push in f32, whose bytes are sent as they are and retained until the push is answered.
+    Shared { from: usize, bytes: Bytes },
+    /// The earlier chunks were the whole gradient. With f32, they must all have been `Shared`.
+    End,
     /// It is done. Where there were parts, they were all of it.
     Whole(Gradient),
 }
@@ -50,8 +55,8 @@ pub(crate) type Arrivals = UnboundedSender<ValuesChunk>;
 #[derive(Debug)]
 pub(crate) struct Done {
     pub(crate) result: Result<(Next, PushResult), ClientError>,
-    /// A buffer for the next gradient.
-    pub(crate) gradient: Gradient,
+    /// A buffer for the next gradient, if the caller computes into the client's buffers.
+    pub(crate) gradient: Option<Gradient>,
     pub(crate) clients: Vec<ClientId>,
     pub(crate) assigned: Arc<[ClientId]>,
     /// How long the gradient was encoded after all of it had been made.

@@ -695,7 +695,12 @@ fn each_public_call_that_waits_has_a_case() {
     let sources = [
         waiting("", include_str!("../../src/client/mod.rs"), "pub async fn ", &[]),
         waiting("", include_str!("../../src/client/blocking.rs"), "pub fn ", &getters),
-        waiting("", include_str!("../../src/client/overlapped.rs"), "pub fn ", &["begin", "send_from"]),
+        waiting(
+            "",
+            include_str!("../../src/client/overlapped.rs"),
+            "pub fn ",
+            &["begin", "send_from", "send_shared_from"],
+        ),
         waiting("", include_str!("../../src/observer.rs"), "pub async fn ", &[]),
         waiting("", include_str!("../../src/training.rs"), "pub fn ", &[]),
     ];
