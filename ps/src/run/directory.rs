@@ -44,6 +44,11 @@ impl RunDirectory {
             path.display()
         );
         create_directory(path).with_context(|| format!("could not create {}", path.display()))?;
+        // Other ranks would take the status of an earlier launch for the end of this one.
+        let status = path.join(STATUS_FILE);
+        if status.exists() {
+            fs::remove_file(&status).with_context(|| format!("could not remove {}", status.display()))?;
+        }
         let directory = Self(path.to_owned());
         directory.write_plan(plan)?;
         Ok(directory)
@@ -70,5 +75,21 @@ impl RunDirectory {
 
     pub(crate) fn write_status(&self, status: &impl serde::Serialize) -> anyhow::Result<()> {
         self.write(STATUS_FILE, &serde_json::to_vec(status)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_launch_removes_the_last_status() {
+        let plan =
+            Plan::parse(include_str!("../../../tests/released/efa2f69/runs/fedavg/plan.toml")).unwrap();
+        let run = tempfile::tempdir().unwrap();
+        RunDirectory::create(run.path(), &plan).unwrap().write_status(&"done").unwrap();
+        assert!(run.path().join(STATUS_FILE).exists());
+        RunDirectory::create(run.path(), &plan).unwrap();
+        assert!(!run.path().join(STATUS_FILE).exists());
     }
 }
