@@ -107,12 +107,19 @@ torch.nn.modules.module.register_module_forward_pre_hook(record)
 
 @pytest.mark.ci
 @pytest.mark.parametrize(
-    ("generator", "setup"), [("seeded", ""), ("random", PROCESSES)], ids=["own", "processes"]
+    ("generator", "setup", "mode"),
+    [
+        ("seeded", "", "sync"),
+        ("seeded", "", "async"),
+        pytest.param("random", PROCESSES, "sync", id="processes"),
+    ],
 )
-def test_a_resumed_epoch_repeats_its_order_or_warns(workspace, generator, setup):
+def test_a_resumed_epoch_repeats_its_order_or_warns(workspace, generator, setup, mode):
     stream = f"Stream(lambda: ({{'id': i}} for i in {generator}.sample(range(48), 48)))"
-    epochs, errors = train(workspace, stream, "--checkpoint-every 4steps", GENERATORS + KILLED + setup)
-    assert ("begins with another batch" in errors) == bool(setup)
+    epochs, errors = train(
+        workspace, stream, f"--mode {mode} --checkpoint-every 4steps", GENERATORS + KILLED + setup
+    )
+    assert ("begins with another batch" in errors) == bool(setup) and "then differ" not in errors
     lines = "".join(path.read_text() for path in workspace.path.glob("ids-*")).splitlines()
     before = {int(number) for line in lines if line.startswith("2 ") for number in line.split()[1:]}
     assert len(epochs[-1]) < 48 and (setup or before | set(epochs[-1]) == set(ALL))

@@ -82,15 +82,25 @@ class StreamRandom:
         self._entropy = random.Random(_random.derive(seed(), number, epoch))
         # Noise that protects privacy must not follow from the run's seed.
         self._is_private = _random.has_secrets()
-        found = [] if self._is_private else _own_generators.reachable(stream, through_containers=True)
-        self._own = [
-            own for own in found if own in _unseeded_python or _own_generators.is_unseeded_numpy(own)
-        ]
-        self._states = [
-            _own_generators.seeded_state(own, self._entropy.getrandbits(128)) for own in self._own
-        ]
+        self._own: list[Any] = []
+        self._states: list[Any] = []
+        for own in [] if self._is_private else _own_generators.reachable(stream, through_containers=True):
+            if (state := self._first_state(own, epoch, isinstance(strategy, Average))) is not None:
+                self._own.append(own)
+                self._states.append(state)
         with self.in_use():
             self._first_own = self._own_digest()
+
+    def _first_state(self, generator: Any, epoch: int, averages: bool) -> Any:
+        """Returns the state in which a generator begins the epoch, or None to leave it alone."""
+        if generator in _unseeded_python or _own_generators.is_unseeded_numpy(generator):
+            return _own_generators.seeded_state(generator, self._entropy.getrandbits(128))
+        if averages:
+            return None
+        # A worker that restarts alone must get the order of the others without reading the earlier epochs.
+        state = _own_generators.state_of(generator)
+        epoch_seed = _own_generators.digest((_tree.dumps(state), epoch))
+        return _own_generators.seeded_state(generator, epoch_seed) if epoch else state
 
     def _own_digest(self) -> list[int]:
         return [_own_generators.digest(_own_generators.state_of(own)) for own in [self._entropy, *self._own]]
