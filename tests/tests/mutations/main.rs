@@ -8,6 +8,7 @@
 mod copy;
 mod merge;
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -16,7 +17,30 @@ use std::{env, fs, thread};
 use copy::Copy;
 
 /// Seeds of the hunt.
-const SEEDS: &str = "0..8000";
+const SEEDS: Range<u64> = 0..8000;
+/// Seeds that are tried first, for mutations that few seeds catch. An outdated entry only costs time.
+const KNOWN_SEEDS: [(&str, u64); 20] = [
+    ("ahead-of-an-older-history", 101),
+    ("call-order-reversed", 102),
+    ("closed-in-a-pause", 3158),
+    ("cohort-exceeded", 108),
+    ("compensated-by-another", 600),
+    ("compensated-by-the-last", 103),
+    ("done-forgotten", 975),
+    ("end-told-early", 468),
+    ("gate-opened-early", 393),
+    ("lost-not-settled", 205),
+    ("node-sum-waits-for-displaced", 672),
+    ("old-upload-taken", 474),
+    ("older-copy-taken", 652),
+    ("pause-never-ends", 235),
+    ("promoted-not-full", 3340),
+    ("quorum-not-shrunk", 135),
+    ("residual-after-a-later-push", 869),
+    ("study-end-not-saved", 694),
+    ("trailing-pushes-dropped", 165),
+    ("values-shown-unconfirmed", 372),
+];
 /// The hunt takes some seconds, and minutes where other tests go first. One that takes this long has a run that
 /// does not end.
 const HUNT_WITHIN: Duration = Duration::from_secs(900);
@@ -179,9 +203,8 @@ fn every_broken_rule_is_noticed() {
 
     copy.begin_with(&target().join("debug"));
     copy.make(&patches);
-    let whole = Mutant { copy: &copy, name: "no rule", number: 0 };
+    let whole = Mutant::unchanged(&copy);
     whole.build_hunt();
-    assert_eq!(whole.hunt(), None, "with no rule broken the hunt fails");
     let failed = whole.failing_tests(&TESTS);
     assert!(failed.is_empty(), "with no rule broken these fail: {failed:?}");
 
@@ -201,8 +224,7 @@ fn every_broken_rule_is_noticed() {
 /// What the hunt has found.
 #[derive(Debug, PartialEq)]
 struct Hunted {
-    /// Played until then, in their order.
-    seeds: u64,
+    seed: u64,
     why: String,
 }
 
@@ -213,13 +235,22 @@ struct Mutant<'a> {
     number: usize,
 }
 
-impl Mutant<'_> {
+impl<'a> Mutant<'a> {
+    fn unchanged(copy: &'a Copy) -> Self {
+        Self { copy, name: "no rule", number: 0 }
+    }
+
     /// What noticed it, in words, and whether that is what should.
     fn noticed(&self) -> (String, bool) {
         let known = BY_TESTS.iter().find(|(rule, _)| *rule == self.name).map(|(_, module)| *module);
         let hunted = known.is_none().then(|| self.hunt()).flatten();
-        if let Some(Hunted { seeds, why }) = hunted {
-            return (format!("the hunt after {seeds} seeds: {why}"), true);
+        if let Some(Hunted { seed, why }) = hunted {
+            assert_eq!(
+                Self::unchanged(self.copy).play(seed..seed + 1),
+                None,
+                "the seed fails without a mutation"
+            );
+            return (format!("the hunt at seed {seed}: {why}"), true);
         }
         let failed = match known {
             Some(module) => self.failing_tests(&[module]),
@@ -243,11 +274,17 @@ impl Mutant<'_> {
         assert!(built.status.success(), "the copy cannot be built:\n{errors}");
     }
 
-    /// Plays the hunt's seeds until one fails.
     fn hunt(&self) -> Option<Hunted> {
+        let known = KNOWN_SEEDS.iter().find(|(name, _)| *name == self.name);
+        known.and_then(|&(_, seed)| self.play(seed..seed + 1)).or_else(|| self.play(SEEDS))
+    }
+
+    /// Simulates these seeds until one fails.
+    fn play(&self, seeds: Range<u64>) -> Option<Hunted> {
         let name = self.name;
         let mut hunt = Command::new(self.copy.target.join("debug/hunt"));
-        hunt.args(["--seeds", SEEDS, "--until-failure"]).env(merge::BROKEN, self.number.to_string());
+        hunt.args(["--seeds", &format!("{seeds:?}"), "--until-failure"])
+            .env(merge::BROKEN, self.number.to_string());
         let mut child = hunt.stdout(Stdio::piped()).spawn().expect("what was built can be run");
         let begun = Instant::now();
         while child.try_wait().expect("it is a child").is_none() {
@@ -269,7 +306,7 @@ impl Mutant<'_> {
         let seed: u64 =
             lines.next().and_then(|l| l.split(' ').next()?.parse().ok()).expect("the hunt names the seed");
         let why = lines.nth(1).unwrap_or_default().trim().chars().take(120).collect();
-        Some(Hunted { seeds: seed + 1, why })
+        Some(Hunted { seed, why })
     }
 
     /// Runs these test modules, and names the tests that fail.
