@@ -25,7 +25,7 @@ for dataset in [{datasets}]:
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), 0.001)
     loader = windlass.torch.join(model, optimizer, DataLoader(dataset, 4))
-    for _ in windlass.epochs(2):
+    for epoch in windlass.epochs(2):
         seen.append([])
         for batch in loader:
             model(batch["id"].sqrt()[:, None]).mean().backward()
@@ -97,7 +97,7 @@ KILLED = """
 import os, signal
 seeded, log = random.Random(3), open(f"ids-{rank}", "a", buffering=1)
 def record(module, inputs):
-    print(len(seen), *inputs[0].square().round().int().flatten().tolist(), file=log)
+    print(epoch, *inputs[0].square().round().int().flatten().tolist(), file=log)
     if rank and len(seen) == 2 and len(seen[1]) == 16 and not os.path.exists("killed"):
         open("killed", "w").close()
         os.kill(os.getpid(), signal.SIGKILL)
@@ -116,13 +116,13 @@ torch.nn.modules.module.register_module_forward_pre_hook(record)
 )
 def test_a_resumed_epoch_repeats_its_order_or_warns(workspace, generator, setup, mode):
     stream = f"Stream(lambda: ({{'id': i}} for i in {generator}.sample(range(48), 48)))"
-    epochs, errors = train(
-        workspace, stream, f"--mode {mode} --checkpoint-every 4steps", GENERATORS + KILLED + setup
-    )
+    script = SCRIPT.format(setup=GENERATORS + KILLED + setup, datasets=stream)
+    errors = workspace.train(script, f"--workers 2 --mode {mode} --checkpoint-every 4steps").stderr
     assert ("begins with another batch" in errors) == bool(setup) and "then differ" not in errors
+    assert len(workspace.json("seen-1.json")[-1]) < 24, "the worker has resumed in mid-epoch"
     lines = "".join(path.read_text() for path in workspace.path.glob("ids-*")).splitlines()
-    before = {int(number) for line in lines if line.startswith("2 ") for number in line.split()[1:]}
-    assert len(epochs[-1]) < 48 and (setup or before | set(epochs[-1]) == set(ALL))
+    trained = {int(number) for line in lines if line.startswith("1 ") for number in line.split()[1:]}
+    assert setup or trained == set(ALL)
 
 
 def test_a_stream_draws_new_numbers_in_each_epoch_although_the_model_draws_too(workspace):
